@@ -1,9 +1,7 @@
 import gc
-import hashlib
 import multiprocessing
 import os
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -28,14 +26,6 @@ settings.register_profile("ci", max_examples=12, derandomize=True, **_COMMON)
 settings.register_profile("random", max_examples=60, **_COMMON)
 settings.register_profile("long", max_examples=3000, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "default"))
-
-# Numba's cache notices changes in a function's own file, but not in the modules that this imports. So there is a cache
-# for each version of all of these files.
-_ROOT = Path(cqs.__file__).parent
-_CONSTANTS = _ROOT / "kernels" / "numba_tables.py", _ROOT / "schedule" / "scratch.py"
-_COMPILED = [*sorted((_ROOT / "kernels" / "compiled").glob("*.py")), *_CONSTANTS]
-_VERSION = hashlib.sha256(b"".join(path.read_bytes() for path in _COMPILED)).hexdigest()[:16]
-os.environ.setdefault("NUMBA_CACHE_DIR", str(Path(tempfile.gettempdir()) / f"cqs-numba-{_VERSION}"))
 
 os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, and not that of the current directory
 

@@ -6,7 +6,7 @@ partial results. `pieces`, `weighing`, `amx` and `amx_tiles` are for processors 
 
 `cqs.kernels.numba_modules` imports these files when a call first needs them, since they import Numba, which compiles a
 file when it is imported. This takes 20 to 40 seconds the first time. The result is cached beside the file or in the
-user's cache directory. Numba compiles a function again if its own file changes, but not if an imported file does.
+user's cache directory. Everything is compiled again if any of these files changes; see `loading`.
 
 All of this exists twice. Here it computes in float32. `cqs.kernels.compiled_float64` is a second package with the same
 files, where `number` defines another type, called REAL. So these files import each other by relative names.

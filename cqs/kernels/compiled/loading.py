@@ -1,7 +1,9 @@
 """Loading of compiled functions from Numba's cache on disk, in less than half of the usual time."""
 
+import hashlib
 import logging
 from functools import cache, partial
+from pathlib import Path
 
 from numba.core.caching import CompileResultCacheImpl, FunctionCache
 from numba.core.runtime import rtsys
@@ -10,6 +12,20 @@ from . import DTYPE
 
 __all__ = ["QuickCache"]
 
+# the files of `cqs` that compiled code is made of, including those that it takes constants and types from
+_SOURCES = "kernels/compiled/*.py", "kernels/numba_scores.py", "kernels/numba_tables.py", "schedule/scratch.py"
+
+
+@cache
+def _version():
+    """Return a hash of all sources.
+
+    Numba only notices changes in a function's own file, although compiled code contains all that the function calls.
+    After an upgrade of cqs, it would mix two versions, which may disagree about the layout of their buffers.
+    """
+    paths = sorted(path for pattern in _SOURCES for path in Path(__file__).parents[2].glob(pattern))
+    return hashlib.sha256(b"".join(path.read_bytes() for path in paths)).hexdigest()[:8]
+
 
 class _Files(CompileResultCacheImpl):
     """Names of the files in the cache. Functions for float32 and float64 have the same source, line and name."""
@@ -17,7 +33,7 @@ class _Files(CompileResultCacheImpl):
     @property
     def filename_base(self):
         """How the names of a function's files begin."""
-        return f"{super().filename_base}.{DTYPE}"
+        return f"{super().filename_base}.{DTYPE}.{_version()}"
 
 
 class QuickCache(FunctionCache):

@@ -1,0 +1,43 @@
+"""The cache of compiled code never mixes two versions of cqs."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import cqs
+from cqs.kernels.compiled import loading
+
+PACKAGE = Path(cqs.__file__).parent
+PROBE = """
+from numba import int64
+from cqs.schedule.scratch import PANEL
+from .vectors import compiled
+
+@compiled(int64())
+def panel():
+    return PANEL
+"""
+
+
+def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed(tmp_path: Path) -> None:
+    copy = shutil.copytree(PACKAGE, tmp_path / "cqs", ignore=shutil.ignore_patterns("__pycache__", "*.npz"))
+    (copy / "kernels" / "compiled" / "probe.py").write_text(PROBE)
+    code = "from cqs.kernels.compiled.probe import panel; print(panel(), len(panel.stats.cache_hits))"
+    env = {**os.environ, "PYTHONPATH": str(tmp_path), "NUMBA_CACHE_DIR": str(tmp_path / "cache")}
+
+    def answer_and_hits() -> list[str]:
+        return subprocess.check_output([sys.executable, "-c", code], env=env, text=True).split()
+
+    assert [answer_and_hits(), answer_and_hits()] == [["64", "0"], ["64", "1"]]
+    with (copy / "schedule" / "scratch.py").open("a") as file:
+        file.write("PANEL = 128\n")
+    assert answer_and_hits() == ["128", "0"]
+
+
+def test_the_version_covers_every_file_that_compiled_code_imports() -> None:
+    code = "".join(path.read_text("utf-8") for path in PACKAGE.glob("kernels/compiled/*.py"))
+    imported = {name.replace(".", "/") + ".py" for name in re.findall(r"^from cqs\.(\S+)", code, re.MULTILINE)}
+    assert {"kernels/compiled/*.py", *imported} == set(loading._SOURCES)
