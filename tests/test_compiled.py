@@ -4,6 +4,7 @@ import os
 import platform
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import ml_dtypes
@@ -16,7 +17,7 @@ from numba import int64, njit, void
 from cqs.kernels import numba
 from cqs.kernels.compiled import reading, scores, tiles
 from cqs.kernels.compiled.functions import LIFT, log1p
-from cqs.kernels.compiled.products import multiply, multiply_halves
+from cqs.kernels.compiled.products import multiply, multiply_ahead
 from cqs.kernels.compiled.vectors import LANES, VECTOR_BYTES, load, store
 from cqs.kernels.numba_scores import Change
 from cqs.kernels.numba_tables import FLOAT32, KINDS, places
@@ -125,14 +126,16 @@ def test_products_in_registers(n_rows: int, n_vectors: int, depth: int) -> None:
     a, b, c = (rng.integers(-9, 9, shape).astype(np.float32) for shape in ((n_rows, depth), (depth, 99), (n_rows, 99)))
     own = np.s_[:, : n_vectors * LANES]
     for left, adds in ((a, False), (a, True), (np.asfortranarray(a), True)):
-        found = c.copy()
-        multiply(
-            *(left.ctypes.data, *left.strides, b.ctypes.data, b.strides[0], found.ctypes.data, found.strides[0]),
-            *(n_rows, n_vectors, depth, adds),
-        )
         expected = c.copy()
         expected[own] = a @ b[own] + (c[own] if adds else 0)
-        np.testing.assert_array_equal(found, expected)
+        # prefetching must not fail, even at an address that does not exist
+        for function, options in ((multiply, ()), (multiply_ahead, (FLOAT32, (8, 1 << 20)))):
+            found = c.copy()
+            function(
+                *(left.ctypes.data, *left.strides, b.ctypes.data, b.strides[0], found.ctypes.data, found.strides[0]),
+                *(n_rows, n_vectors, depth, adds, *options),
+            )
+            np.testing.assert_array_equal(found, expected)
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
@@ -142,9 +145,9 @@ def test_products_with_numbers_of_16_bits(n_rows: int, n_vectors: int, dtype: st
     rng = np.random.default_rng(n_rows)
     a, b, c = (rng.integers(-9, 9, shape).astype(np.float32) for shape in ((n_rows, 7), (7, 120), (n_rows, 120)))
     own, halves, found = np.s_[:, : n_vectors * LANES], b.astype(getattr(ml_dtypes, dtype, dtype)), c.copy()
-    multiply_halves(
-        *(KINDS[dtype], a.ctypes.data, *a.strides, halves.ctypes.data, halves.strides[0]),
-        *(found.ctypes.data, found.strides[0], n_rows, n_vectors, len(b)),
+    multiply_ahead(
+        *(a.ctypes.data, *a.strides, halves.ctypes.data, halves.strides[0]),
+        *(found.ctypes.data, found.strides[0], n_rows, n_vectors, len(b), True, KINDS[dtype], (0, 0)),
     )
     expected = c.copy()
     expected[own] += a @ b[own]
@@ -157,18 +160,26 @@ def test_numbers_of_any_type_and_place_are_read(dtype: str, strides: int) -> Non
     bits = np.arange(1 << 16, dtype=np.uint16)
     numbers = bits.view(getattr(ml_dtypes, dtype, dtype)) if dtype != "float32" else bits.astype(np.float32)
     rows = np.repeat(numbers, 2).reshape(1, 1 << 10, 128)[:, :, ::strides]
-    target = np.full((1 << 10, rows.shape[-1] + 1), 7, np.float32)
-    chunks = places([rows, rows], KINDS[dtype])[:, None]
-    rows_and_room = len(target), target.ctypes.data
-    found = reading.readable(chunks, 0, 0, 1, 0, 0, *rows_and_room, target.shape[1], True)  # with padding
-    assert found == (target.ctypes.data, target.strides[0], FLOAT32)
-    np.testing.assert_array_equal(target[:, :-1], rows[0].astype(np.float32))
-    np.testing.assert_array_equal(target[:, -1], 0)
-    for takes_halves in (False, True):
-        found = reading.readable(chunks, 0, 0, 1, 0, 0, *rows_and_room, rows.shape[-1], takes_halves)
-        where_they_are = (rows.ctypes.data, rows.strides[1], KINDS[dtype])
-        copied = (target.ctypes.data, rows.shape[-1] * 4, FLOAT32)
-        assert found == (where_they_are if strides == 1 and (takes_halves or dtype == "float32") else copied)
+    width = rows.shape[-1]
+    _, values = reading.locate(places([rows, rows], KINDS[dtype])[:, None], 0, 0, 0, 0, 1 << 10)
+    in_place = {reading.COPIED: False, reading.IN_PLACE: dtype == "float32", reading.HALVES_IN_PLACE: True}
+    for access, room_width in product(in_place, (width, width + 1)):
+        pitch = reading.pitch(room_width) if access == reading.COPIED else room_width
+        target = np.full((1 << 10, pitch), 7, np.float32)
+        found = reading.readable(values, target.ctypes.data, room_width, access)
+        if strides == 1 and room_width == width and in_place[access]:
+            assert found == (rows.ctypes.data, rows.strides[1], KINDS[dtype])
+            continue
+        assert found == (target.ctypes.data, target.strides[0], FLOAT32)
+        np.testing.assert_array_equal(target[:, :width], rows[0].astype(np.float32))
+        np.testing.assert_array_equal(target[:, width:room_width], 0)
+        np.testing.assert_array_equal(target[:, room_width:], 7)
+
+
+@given(width=st.integers(1, 5000))
+def test_copied_rows_begin_in_all_sets_of_a_cache(width: int) -> None:
+    assert width <= reading.pitch(width) < width + 32
+    assert sorted(np.arange(64) * 4 * reading.pitch(width) % 4096) == list(range(0, 4096, 64))
 
 
 @pytest.mark.parametrize(("n_rows", "lane", "n_lanes"), [(50, 0, 50), (3, 2, 17), (1, 0, 64), (40, 35, 9)])

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
 from cqs.machine import WAIT, has_threads
+from cqs.schedule.scratch import LINE_BYTES
 
 __all__ = [
     "Stopped",
@@ -82,19 +83,26 @@ class Workspace:
         self._buffers: dict[tuple[str, str], npt.NDArray[Any]] = {}
 
     def buffer(self, name: str, shape: tuple[int, ...], dtype: np.dtype[Any], most: int = 0) -> npt.NDArray[Any]:
-        """Return the buffer `name` in the given shape, without clearing it.
+        """Return the buffer `name` in the given shape, without clearing it. It begins at a cache line.
 
         If it has to be allocated, it gets room for at least `most` elements, so that it need not grow later.
         """
         size, key = prod(shape), (name, dtype.str)
         if key not in self._buffers or self._buffers[key].size < size:
             self._buffers.pop(key, None)  # free the old buffer before allocating the larger one
-            self._buffers[key] = np.empty(max(size, most), dtype)
+            self._buffers[key] = _aligned(max(size, most), dtype)
         return self._buffers[key][:size].reshape(shape)
 
     def clear(self) -> None:
         """Free all buffers."""
         self._buffers.clear()
+
+
+def _aligned(size: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
+    """Allocate numbers from the start of a cache line on. NumPy does not, and vectors across two lines are slow."""
+    numbers = np.empty(size + LINE_BYTES // dtype.itemsize, dtype)
+    first = -numbers.ctypes.data % LINE_BYTES // dtype.itemsize
+    return numbers[first : first + size]
 
 
 class Threads:

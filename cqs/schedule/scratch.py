@@ -15,6 +15,7 @@ __all__ = [
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
     "LEAST_UNITS",
+    "LINE_BYTES",
     "MERGE_BLOCK",
     "MOST_ITEMS",
     "MOST_NUMBA_KEYS",
@@ -43,6 +44,8 @@ PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
+_BACKWARD_BUFFERS = 13
+LINE_BYTES = 64  # of a cache line
 _LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
@@ -141,7 +144,8 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
     wide = sum(-(-n // _LONGEST_VECTOR) * _LONGEST_VECTOR for n in (width, value_width))
     tiles, lanes = 3 * TILE_KEYS * PANEL, 2 * BACKWARD_LANES + 3 * PANEL
     of_changes = PANEL * (1 + TILE_KEYS) + _LONGEST_VECTOR**2
-    return itemsize * ((4 * BACKWARD_LANES + MOST_NUMBA_KEYS + n_keys) * wide + tiles + lanes + of_changes)
+    gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
+    return itemsize * ((4 * BACKWARD_LANES + MOST_NUMBA_KEYS + n_keys) * wide + tiles + lanes + of_changes) + gaps
 
 
 def careful_bytes(block_bytes: int) -> int:
@@ -275,7 +279,8 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     width, value_width = (-(-n // TILE_WIDTH) * TILE_WIDTH for n in (call.width, call.value_width))
     keys = min(most_lanes, MOST_NUMBA_KEYS, call.n_keys)
     room = lanes * (width + 2 * value_width + 3) + PANEL * (2 * max(width, value_width) + 2 * TILE_KEYS + 5)
-    room += keys * (width + value_width) + _LONGEST_VECTOR**2 + 12 * _LONGEST_VECTOR
+    room += sum(max(keys * n, min(keys, TILE_KEYS) * (n + LINE_BYTES // a)) for n in (width, value_width))  # copies
+    room += _LONGEST_VECTOR**2 + 12 * _LONGEST_VECTOR
     if most_lanes >= LEAST_SPLIT_LANES and a == 4:  # 16-bit pieces, in case the processor has AMX
         room += lanes * width // 2 + 3 * (keys + TILE_WIDTH) // 2 * (width + value_width)
         room += PANEL * (5 * TILE_KEYS + value_width + 3)

@@ -18,7 +18,7 @@ from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .functions import LIFT
 from .hiding import Flags, Keys, hidden_where, seen_where
 from .number import ITEM, REAL, as_real
-from .reading import ROW, address_of, pack_queries, padded, read, readable, write
+from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE
 from .tiles import fill, fold
 from .vectors import LANES, VECTOR_BYTES, all_less, compiled, load, spread, store
@@ -40,7 +40,7 @@ def room_sizes(n_lanes, n_keys, width, value_width):
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, padded(width), padded(value_width)
     of_lanes = in_panels * wide, in_panels * value_wide
-    of_keys = n_keys * wide, n_keys * value_wide
+    of_keys = n_keys * pitch(wide), n_keys * pitch(value_wide)
     return (
         *of_lanes,
         *of_lanes,
@@ -270,8 +270,8 @@ def differentiate(
                 seen, hidden_at = seen_where(kind, pieces[p, 4], flags), hidden_where(chunk, first, flags)
                 for key in range(0, n_in_piece, most_keys):
                     n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
-                    k = readable(chunks, batch, chunk, 0, kv_head, first + key, n_here, keys, width, False)
-                    v = readable(chunks, batch, chunk, 1, kv_head, first + key, n_here, values, value_width, False)
+                    k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
+                    k, v = readable(k_rows, keys, width, COPIED), readable(v_rows, values, value_width, COPIED)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
                     dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM
                     for n in range(n_panels):

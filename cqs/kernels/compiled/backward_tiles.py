@@ -10,7 +10,7 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .functions import exp, lifted_exp2, tanh
-from .hiding import are_hidden, hide, seen_by_lanes
+from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, REAL, as_real
 from .products import multiply
 from .reading import ROW, padded
@@ -135,10 +135,10 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         change.bias_item, change.bias_kind,
     )  # fmt: skip
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
-    for key in range(keys.first, end, TILE_KEYS):
-        n, n_before = min(TILE_KEYS, end - key), key - keys.first
-        flags = keys.hidden_at + key if keys.hidden_at != 0 else 0
-        if seen[3] <= key or seen[0] >= key + n or are_hidden(flags, n):
+    for first in range(keys.first, end, TILE_KEYS):
+        key, n = seen_part(seen, first, min(first + TILE_KEYS, end))
+        n_before, flags = key - keys.first, keys.hidden_at + key if keys.hidden_at != 0 else 0
+        if n <= 0 or are_hidden(flags, n):
             continue
         k, v = keys.k + n_before * keys.k_row, keys.v + n_before * keys.v_row
         multiply(k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False)

@@ -13,6 +13,7 @@ from cqs.kernels.numba_tables import BFLOAT16, FLOAT16
 from cqs.schedule.scratch import PANEL
 
 from .number import IS_DOUBLE, ITEM, OWN_KIND, as_real
+from .prefetching import generate_prefetch
 from .vectors import LANES, VECTOR, VECTOR_TYPE, compiled, interleaved, load_vector, pointer, spread, store
 
 __all__ = ["are_few", "score_few"]
@@ -31,16 +32,17 @@ def _dots_of(kind):
     """Return an intrinsic for the dot products of a query with `LANES` rows of dtype `kind`, as a vector.
 
     Rows and query have `width` numbers, a multiple of `LANES`. If there are fewer rows, the last one is repeated.
+    Memory is prefetched from the address `ahead` on, `pace` bytes for each number of the query.
     """
 
     @intrinsic
-    def dots(typing, rows, row_bytes, n_rows, query, width):
-        return VECTOR_TYPE(*[int64] * 5), lambda _, builder, __, args: _generate_dots(builder, kind, *args)
+    def dots(typing, rows, row_bytes, n_rows, query, width, ahead, pace):
+        return VECTOR_TYPE(*[int64] * 7), lambda _, builder, __, args: _generate_dots(builder, kind, *args)
 
     return dots
 
 
-def _generate_dots(builder, kind, rows, row_bytes, n_rows, query, width):
+def _generate_dots(builder, kind, rows, row_bytes, n_rows, query, width, ahead, pace):
     last, item_bytes = builder.sub(n_rows, _INTEGER(1)), ITEM if kind == OWN_KIND else 2
     numbers = [_INTEGER(n) for n in range(LANES)]
     row_numbers = [builder.select(builder.icmp_signed("<", n, last), n, last) for n in numbers]
@@ -58,6 +60,7 @@ def _generate_dots(builder, kind, rows, row_bytes, n_rows, query, width):
 
     of_query, of_rows = vector(query, ITEM, OWN_KIND), (vector(start, item_bytes, kind) for start in starts)
     grown = [builder.call(multiply_add, [of_row, of_query, x]) for of_row, x in zip(of_rows, sums, strict=True)]
+    generate_prefetch(builder, builder.add(ahead, builder.mul(d, pace)), LANES * LANES * item_bytes)
     next_d = builder.add(d, _INTEGER(LANES))
     d.add_incoming(_INTEGER(0), before)
     d.add_incoming(next_d, loop)
@@ -92,8 +95,8 @@ def _store_below(typing, vector, address, row_bytes, n):
     return types.void(VECTOR_TYPE, int64, int64, int64), generate
 
 
-@compiled(void(*[int64] * 8))
-def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile):
+@compiled(void(*[int64] * 8, types.UniTuple(int64, 2)))
+def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
     """Write a tile of scores, `(n_keys, 64)`. Only the first vector of each row is written, with 0 after the queries.
 
     Parameters
@@ -106,8 +109,12 @@ def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile):
         Sizes. The width is a multiple of `LANES`.
     tile : address
         Output array.
+    ahead : (int, int)
+        Address and number of the bytes to prefetch meanwhile.
     """
     row, zero = PANEL * ITEM, spread(as_real(0))
+    address, n_bytes = ahead
+    pace = -(-n_bytes // (-(-n_keys // LANES) * n_queries * width))
     for i in range(0, n_keys, LANES):
         n, place = min(LANES, n_keys - i), tile + i * row
         for j in range(n):
@@ -115,9 +122,10 @@ def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile):
         for r in range(n_queries):
             keys, query = k + i * k_row, queries + r * width * ITEM
             if IS_DOUBLE or kind == OWN_KIND:
-                scores = _dots(keys, k_row, n, query, width)
+                scores = _dots(keys, k_row, n, query, width, address, pace)
             elif kind == FLOAT16:
-                scores = _dots_of_float16(keys, k_row, n, query, width)
+                scores = _dots_of_float16(keys, k_row, n, query, width, address, pace)
             else:
-                scores = _dots_of_bfloat16(keys, k_row, n, query, width)
+                scores = _dots_of_bfloat16(keys, k_row, n, query, width, address, pace)
             _store_below(scores, place + r * ITEM, row, n)
+            address += pace * width

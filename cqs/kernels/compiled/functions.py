@@ -2,19 +2,18 @@
 
 from llvmlite import ir
 from numba import njit
-from numba.core import cgutils
 from numba.extending import intrinsic
 
 from .number import IS_DOUBLE, LIMITS, as_real
-from .vectors import HAS_512_BITS, INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
+from .vectors import INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
 
 __all__ = ["LIFT", "exp", "lifted_exp2", "log1p", "tanh"]
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
-_ROUNDER = as_real(1.5 * 2.0**_DIGITS)  # adding it rounds a number to an integer, held in the last bits
-_ROUNDER_BITS = (LIMITS.maxexp + _DIGITS - 1 << _DIGITS) + (1 << _DIGITS - 1)
 _SHIFT = 128 if IS_DOUBLE else 64  # 2^(n + _SHIFT) is a normal number for all n that occur
+# Adding this rounds a number to an integer n. The last bits of the sum are then the exponent bits of 2^(n + _SHIFT).
+_ROUNDER = as_real(1.5 * 2.0**_DIGITS + _SHIFT + LIMITS.maxexp - 1)
 _LEAST_2 = as_real(LIMITS.minexp - _SHIFT)  # for these exponents and below, powers are 0
 _LEAST_E = as_real(-746 if IS_DOUBLE else -104)
 _LOG2_E = as_real(1.4426950408889634)
@@ -23,14 +22,14 @@ _LN2_HIGH = as_real(0.6931471803691238 if IS_DOUBLE else 0.693145751953125)
 _LN2_LOW = as_real(1.9082149292705877e-10 if IS_DOUBLE else 1.42860677e-6)
 
 
-def _polynomial(of_float32, of_float64):
-    """Return an intrinsic for a polynomial, given its coefficients for either type. Highest powers come first."""
+def _polynomial(of_float32, of_float64, factor=1.0):
+    """Return an intrinsic for a factor times a polynomial, given its coefficients for either type, highest first."""
 
     @intrinsic
     def evaluate(typing, x):
         def generate(_, builder, __, args):
             coefficients = of_float64 if IS_DOUBLE else of_float32
-            total, *others = (ir.Constant(VECTOR, [float(x)] * LANES) for x in coefficients)
+            total, *others = (ir.Constant(VECTOR, [x * factor] * LANES) for x in coefficients)
             for coefficient in others:
                 total = builder.fmul(total, args[0], flags=("contract",))
                 total = builder.fadd(total, coefficient, flags=("contract",))
@@ -41,36 +40,19 @@ def _polynomial(of_float32, of_float64):
     return evaluate
 
 
-def _times_power_of_2(lift):
-    """Return an intrinsic that multiplies numbers by powers of 2 and by the constant 2^lift."""
+@intrinsic
+def _times_power_of_2(typing, series, rounded):
+    """Return `series` times 2^(n + `_SHIFT`), rounded once. `rounded` is n + `_ROUNDER`."""
 
-    @intrinsic
-    def multiply(typing, series, rounded):
-        """Return `series`, in [1/2, 2], times 2^(n + lift), rounded once. `rounded` is n + `_ROUNDER`."""
+    def generate(_, builder, __, args):
+        bits = builder.shl(builder.bitcast(args[1], INTEGERS), ir.Constant(INTEGERS, [_DIGITS] * LANES))
+        return builder.fmul(args[0], builder.bitcast(bits, VECTOR))
 
-        def constant(number):
-            return ir.Constant(INTEGERS, [number] * LANES)
-
-        def by_exponents(_, builder, __, args):
-            bias = _SHIFT + LIMITS.maxexp - 1
-            exponents = builder.add(builder.bitcast(args[1], INTEGERS), constant(bias - _ROUNDER_BITS))
-            power = builder.bitcast(builder.shl(exponents, constant(_DIGITS)), VECTOR)  # 2^(n + _SHIFT)
-            return builder.fmul(builder.fmul(args[0], power), ir.Constant(VECTOR, [2.0 ** (lift - _SHIFT)] * LANES))
-
-        def by_instruction(_, builder, __, args):
-            mask, rounding, name = ir.IntType(LANES), ir.IntType(32), "pd" if IS_DOUBLE else "ps"
-            kind = ir.FunctionType(VECTOR, [VECTOR, VECTOR, VECTOR, mask, rounding])
-            scale = cgutils.get_or_insert_function(builder.module, kind, f"llvm.x86.avx512.mask.scalef.{name}.512")
-            powers = builder.fsub(args[1], ir.Constant(VECTOR, [float(_ROUNDER) - lift] * LANES))
-            return builder.call(scale, [args[0], powers, args[0], mask(-1), rounding(4)])  # 4: current rounding mode
-
-        return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), by_instruction if HAS_512_BITS else by_exponents
-
-    return multiply
+    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), generate
 
 
 # 2^t for |t| <= 1/2: polynomials of degree 6 and 11 that are 1 at 0; errors 2e-9 and 2e-17
-_power = _polynomial(
+_POWER = (
     (1.5353361945e-4, 1.3398874404e-3, 9.6184373574e-3, 5.5503324712e-2, 2.4022647914e-1, 6.9314720286e-1, 1),
     (
         4.4549605981865186e-10, 7.072585949269223e-09, 1.0178062445845774e-07, 1.321544258792169e-06,
@@ -78,7 +60,7 @@ _power = _polynomial(
         0.24022650695910097, 0.6931471805599453, 1,
     ),
 )  # fmt: skip
-_times_power, _times_lifted_power = _times_power_of_2(0), _times_power_of_2(LIFT)
+_power, _lifted_power = (_polynomial(*_POWER, 2.0 ** (lift - _SHIFT)) for lift in (0, LIFT))
 
 
 @njit(nogil=True, forceinline=True)
@@ -87,7 +69,7 @@ def lifted_exp2(x):
     least, rounder = spread(_LEAST_2), spread(_ROUNDER)
     powers = where_less(x, least, least, x)
     rounded = powers + rounder
-    return _times_lifted_power(_power(powers - (rounded - rounder)), rounded)
+    return _times_power_of_2(_lifted_power(powers - (rounded - rounder)), rounded)
 
 
 @njit(nogil=True, forceinline=True)
@@ -98,7 +80,7 @@ def exp(x):
     rounded = powers * spread(_LOG2_E) + rounder
     whole = rounded - rounder
     t = powers - whole * spread(_LN2_HIGH) - whole * spread(_LN2_LOW)
-    return _times_power(_power(t * spread(_LOG2_E)), rounded)
+    return _times_power_of_2(_power(t * spread(_LOG2_E)), rounded)
 
 
 # (atanh(s) / s - 1) / s^2 as a polynomial in s^2, for |s| <= 1/3; errors of atanh(s) / s: 5e-9 and 7e-18

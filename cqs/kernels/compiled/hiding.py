@@ -14,7 +14,7 @@ from .number import ITEM, as_real
 from .reading import ROW, read, write
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, compiled, load, pointer, spread, store, where_less
 
-__all__ = ["Flags", "Keys", "are_hidden", "hidden_where", "hide", "seen_by_lanes", "seen_where"]
+__all__ = ["Flags", "Keys", "are_hidden", "hidden_where", "hide", "seen_by_lanes", "seen_part", "seen_where"]
 
 _NOTHING = as_real(-np.inf)
 _BOUND, _START = 4, 8  # bytes of a bound, and of a number in `starts`
@@ -151,6 +151,13 @@ def seen_by_lanes(keys, n_rows, lane, n_lanes, between):
         return _spread_bounds(keys.seen_at, n_rows, lane, n_lanes, between)
     end = keys.first + keys.n
     return keys.first, keys.first, end, end
+
+
+@register_jitable
+def seen_part(seen, first, end):
+    """Trim a range of keys to those that a lane may see, given `seen_by_lanes`. Return the first, and their number."""
+    first = max(first, seen[0])
+    return first, min(end, seen[3]) - first
 
 
 @compiled(void(int64, int64, int64, _KEYS_TYPE, _EXTENT_TYPE, int64, int64, int64, int64))

@@ -11,7 +11,7 @@ from cqs.schedule.scratch import TILE_KEYS
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
-from .reading import ROW, read, readable
+from .reading import IN_PLACE, ROW, locate, read, readable
 from .scores import CHANGE_TYPE, change_scores
 from .vectors import LANES, compiled_for_amx, inlined
 
@@ -53,8 +53,9 @@ def join_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fl
     k_piece, v_piece = 2 * steps * width // STEP * TILE_BYTES, block.width // LANES * steps * TILE_BYTES
     while p < end and n < most_keys:
         chunk, start, n_here = runs[p, 0], runs[p, 1] + key, min(most_keys - n, runs[p, 2] - key)
-        k, k_row, _ = readable(chunks, batch, chunk, 0, head, start, n_here, room.keys, width, False)
-        v, v_row, _ = readable(chunks, batch, chunk, 1, head, start, n_here, room.values, block.width, False)
+        keys, values = locate(chunks, batch, chunk, head, start, n_here)
+        k, k_row, _ = readable(keys, room.keys, width, IN_PLACE)
+        v, v_row, _ = readable(values, room.values, block.width, IN_PLACE)
         is_small |= split_keys(k, k_row, n_here, n, width, pieces, k_piece, room.k_pieces)
         is_small |= split_values(v, v_row, n_here, n, block.width, pieces, v_piece, room.v_pieces, room.rows, room.tile)
         n, key = n + n_here, key + n_here

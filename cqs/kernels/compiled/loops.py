@@ -13,18 +13,18 @@ from numba.extending import register_jitable
 from numba.types import UniTuple
 
 from cqs.kernels.numba_scores import Change
-from cqs.schedule.scratch import LEAST_SPLIT_LANES, PANEL, TILE_KEYS
+from cqs.schedule.scratch import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
 from .dots import are_few
 from .functions import LIFT
-from .hiding import Flags, Keys, hidden_where, seen_where
+from .hiding import Flags
 from .joined import join_keys
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
-from .reading import ROW, address_of, copy_queries, pack_queries, padded, read, readable, write
+from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, write
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
@@ -40,7 +40,7 @@ _ROUNDED = 2.0 ** (LIMITS.nmant + 1)  # scores from this on are rounded, see `_l
 _TO_ONE = as_real(2.0 ** (-LIMITS.minexp - LIMITS.nmant - 7))  # scales the bound between small and large results to 1
 _NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
 _NAN = as_real(np.nan)
-_ALIGNED = 64 // ITEM  # numbers in 64 bytes, the alignment of buffers
+_ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffers
 
 
 @register_jitable
@@ -53,14 +53,14 @@ def _room_sizes(n_lanes, n_keys, width, value_width):
     values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split yet.
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, in_steps(width) * STEP, in_steps(value_width) * STEP
-    n_steps = in_steps(n_keys)
+    n_steps, in_tile = in_steps(n_keys), min(n_keys, TILE_KEYS)
     n_split = 0 if IS_DOUBLE or n_lanes < LEAST_SPLIT_LANES else 3
     return (
         max(n_split * in_panels * wide // 2, in_panels * wide),
         2 * PANEL * max(wide, value_wide),
         TILE_KEYS * PANEL,
-        n_keys * wide,
-        n_keys * value_wide,
+        max(n_keys * wide, in_tile * pitch(wide)),
+        max(n_keys * value_wide, in_tile * pitch(value_wide)),
         in_panels * (value_wide + 1),
         in_panels * (value_wide + 1),
         in_panels,
@@ -75,7 +75,7 @@ def _room_sizes(n_lanes, n_keys, width, value_width):
 @register_jitable
 def room_size(n_lanes, n_keys, width, value_width):
     """Return the total size of the buffers of `attend`, in numbers. Each buffer is aligned to 64 bytes."""
-    total = _ALIGNED
+    total = 0
     for size in _room_sizes(n_lanes, n_keys, width, value_width):
         total += -(-size // _ALIGNED) * _ALIGNED
     return total
@@ -128,7 +128,7 @@ def _after(place, size):
 def _room(array, n_lanes, n_keys, width, value_width):
     """Place the buffers in an array of the size that `room_size` returns."""
     sizes = _room_sizes(n_lanes, n_keys, width, value_width)
-    panels = -(-np.int64(array.ctypes.data) // 64) * 64
+    panels = address_of(array)
     rows = _after(panels, sizes[0])
     tile = _after(rows, sizes[1])
     keys = _after(tile, sizes[2])
@@ -176,21 +176,6 @@ def _fill_panel(panel, queries, batch, head, first_row, factor, rows):
 
 
 @inlined
-def _add_keys(chunks, batch, head, runs, p, key, most_keys, block, room, flags, change, factor, is_kept):
-    """Add the next keys of one run with vector instructions; see `_add_next_keys`."""
-    n_keys, kind, place = runs[p, 2], runs[p, 3], runs[p, 4]
-    n, first = min(most_keys, n_keys - key), runs[p, 1] + key
-    is_few, hidden = are_few(block.n_lanes, block.depth), hidden_where(runs[p, 0], runs[p, 1], flags)
-    k = readable(chunks, batch, runs[p, 0], 0, head, first, n, room.keys, block.depth, is_few)
-    v = readable(chunks, batch, runs[p, 0], 1, head, first, n, room.values, block.width, is_few)
-    round_small_to_zero()
-    keys = Keys(*k, *v, key, n, kind, seen_where(kind, place, flags), runs[p, 5], hidden)
-    for i in range(n_panels_of(block)):
-        add_keys(panel_of(block, i), keys, change, room.tile, room.between, room.noted, factor, is_kept)
-    return (n, p, key + n, False) if key + n < n_keys else (n, p + 1, 0, False)
-
-
-@inlined
 def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept):
     """Add keys from `key` of run `p` on. Return their number, where the next are, and whether AMX cannot do it."""
     if HAS_AMX_TILES and block.pieces > 0:
@@ -198,9 +183,8 @@ def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, roo
         round_small_to_zero()
         add_keys_by_amx(block, joined, change, room.weighing, room.between, room.noted, factor, is_kept)
         return joined.n, p, key, are_small
-    return _add_keys(
-        chunks, batch, head, runs, p, key, most_keys, block, room, flags, change, factor, is_kept
-    )  # fmt: skip
+    n, p, key = add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept)
+    return n, p, key, False
 
 
 @register_jitable
@@ -341,7 +325,7 @@ def attend(
     tokens : int64, `(T,)`
         Token numbers of the rows, if scores are changed.
     room_array : REAL
-        Buffer of the size that `room_size` returns.
+        Buffer of the size that `room_size` returns, which begins at a cache line.
     most_lanes, most_keys : int
         Maximum number of queries in a block, and of keys that are read at a time, for one panel after the other.
     out, lse, rest : REAL, `(heads, T, E)` and `(heads, T)`

@@ -149,7 +149,7 @@ def split_values(v, v_row, n_keys, before, width, n_pieces, piece, target, kept,
         step, within = divmod(before + n_done, STEP)
         n, source, row = min(STEP - within, n_keys - n_done), v + n_done * v_row, v_row
         if n < STEP:
-            copy_rows(source, row, n, width, kept + within * width * ITEM)
+            copy_rows(source, row, n, width, kept + within * width * ITEM, width * ITEM)
             source, row = kept, width * ITEM
         if within + n == STEP:
             place = target + step * TILE_BYTES

@@ -6,33 +6,40 @@ reads the vectors of `b` and the numbers of `a`, each of which is broadcast to a
 """
 
 from itertools import product
+from math import ceil
 
 from llvmlite import ir
 from numba import boolean, int64, types, void
 from numba.core import cgutils
-from numba.extending import intrinsic
+from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba_tables import BFLOAT16, FLOAT16
 
-from .number import ITEM, OWN_KIND
+from .number import IS_DOUBLE, ITEM, OWN_KIND
+from .prefetching import generate_prefetch
 from .vectors import FLOAT, HAS_32_REGISTERS, LANES, VECTOR, VECTOR_BYTES, compiled, load_vector, pointer, spread_value
 
-__all__ = ["multiply", "multiply_halves"]
+__all__ = ["multiply", "multiply_ahead"]
 
-_MOST_VECTORS = 4 if HAS_32_REGISTERS else 2  # vectors side by side in a block of sums
+_MOST_VECTORS = 4 if HAS_32_REGISTERS else 3 if VECTOR_BYTES == 32 else 2  # vectors side by side in a block of sums
 _MOST_SUMS = 24 if HAS_32_REGISTERS else 12  # vectors in a block of sums; leaves registers for a and b
 _ROWS = (12, 8, 6, 4, 3, 2, 1)  # possible heights of a block of sums; the largest that fits is used
-_FEW_ROWS = _ROWS[2:]
+_ROWS_AHEAD, _FEW_ROWS = _ROWS[1:], _ROWS[2:]  # with registers left for prefetching; for few queries
 _INTEGER = ir.IntType(64)
 
 
-def _in_registers(kind, heights):
-    """Return an intrinsic for `multiply` with b of dtype `kind`, `n_rows` in `heights` and few vectors."""
+def _in_registers(kind, heights, prefetches):
+    """Return an intrinsic for `multiply` with b of dtype `kind`, `n_rows` in `heights` and few vectors.
+
+    Its `operands` are those of `multiply` from `a` to `c_row`. If it `prefetches`, it does so from the address `ahead`
+    on, and advances by `pace` bytes in each step.
+    """
 
     @intrinsic
-    def multiply_in_registers(typing, n_rows, n_vectors, a, a_row, a_depth, b, b_depth, c, c_row, depth, adds):
+    def multiply_in_registers(typing, n_rows, n_vectors, operands, depth, adds, ahead, pace):
         def generate(context, builder, _, values):
-            n_rows, n_vectors, *operands, adds = values
+            n_rows, n_vectors, operands, depth, adds, ahead, pace = values
+            *factors, c, c_row = cgutils.unpack_tuple(builder, operands)
             done = builder.append_basic_block("done")
             cases = builder.switch(builder.add(builder.mul(n_rows, _INTEGER(16)), n_vectors), done)
             for rows, vectors in product(heights, range(1, _MOST_VECTORS + 1)):
@@ -40,58 +47,77 @@ def _in_registers(kind, heights):
                     case = builder.append_basic_block(f"product_{rows}_{vectors}")
                     cases.add_case(_INTEGER(16 * rows + vectors), case)
                     builder.position_at_end(case)
-                    _generate_product(builder, kind, rows, vectors, *operands, adds)
+                    sums = _generate_sums(builder, kind, rows, vectors, *factors, depth, prefetches, ahead, pace)
+                    _generate_stores(builder, sums, c, c_row, adds)
                     builder.branch(done)
             builder.position_at_end(done)
             return context.get_dummy_value()
 
-        return types.void(*[int64] * 10, boolean), generate
+        return types.void(int64, int64, types.UniTuple(int64, 7), int64, boolean, int64, int64), generate
 
     return multiply_in_registers
 
 
-_multiply_in_registers = _in_registers(OWN_KIND, _ROWS)
-_multiply_float16, _multiply_bfloat16 = _in_registers(FLOAT16, _FEW_ROWS), _in_registers(BFLOAT16, _FEW_ROWS)
+_block = _in_registers(OWN_KIND, _ROWS, prefetches=False)
+_block_ahead = _in_registers(OWN_KIND, _ROWS_AHEAD, prefetches=True)
+_block_of_float16 = _in_registers(FLOAT16, _FEW_ROWS, prefetches=True)
+_block_of_bfloat16 = _in_registers(BFLOAT16, _FEW_ROWS, prefetches=True)
 
 
-def _generate_product(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, c, c_row, depth, adds):
-    """Generate the loop over `depth`, with the sums in registers, and the code that stores them."""
+def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, depth, prefetches, ahead, pace):
+    """Generate the loop over `depth`. Return the sums, which are in registers, by row and vector."""
     places = list(product(range(rows), range(vectors)))
     of_vectors = ir.FunctionType(VECTOR, [VECTOR] * 3)
     multiply_add = cgutils.get_or_insert_function(builder.module, of_vectors, f"llvm.fmuladd.v{LANES}f{8 * ITEM}")
     before, loop, after = builder.block, *(builder.append_basic_block(name) for name in ("depth", "write"))
+    rows_of_a = [_opaque(builder, builder.add(a, builder.mul(a_row, _INTEGER(n)))) for n in range(rows)]
     builder.branch(loop)
 
     builder.position_at_end(loop)
-    step, sums = builder.phi(_INTEGER), {place: builder.phi(VECTOR) for place in places}
-    from_a, from_b = (builder.add(x, builder.mul(step, stride)) for x, stride in ((a, a_depth), (b, b_depth)))
-    n_bytes = LANES * (ITEM if kind == OWN_KIND else 2)
+    step, in_row = builder.phi(_INTEGER), builder.phi(_INTEGER)
+    sums = {place: builder.phi(VECTOR) for place in places}
+    from_b, n_bytes = builder.add(b, builder.mul(step, b_depth)), LANES * (ITEM if kind == OWN_KIND else 2)
     beside = [load_vector(builder, builder.add(from_b, _INTEGER(n * n_bytes)), kind) for n in range(vectors)]
-    below = [spread_value(builder, _number(builder, from_a, n, a_row)) for n in range(rows)]
+    from_a = [pointer(builder, builder.add(row, in_row), FLOAT) for row in rows_of_a]
+    below = [spread_value(builder, builder.load(number, align=1)) for number in from_a]
     grown = {(i, j): builder.call(multiply_add, [below[i], beside[j], sums[i, j]]) for i, j in places}
-    next_step, zeros = builder.add(step, _INTEGER(1)), ir.Constant(VECTOR, None)
-    for phi, first, later in [(step, _INTEGER(0), next_step)] + [
-        (sums[place], zeros, grown[place]) for place in places
-    ]:
-        phi.add_incoming(first, before)
+    if prefetches:
+        generate_prefetch(builder, builder.add(ahead, builder.mul(step, pace)), vectors * n_bytes)
+    next_step, next_in_row = builder.add(step, _INTEGER(1)), _opaque(builder, builder.add(in_row, a_depth))
+    for phi, later in [(step, next_step), (in_row, next_in_row), *((sums[place], grown[place]) for place in places)]:
+        phi.add_incoming(ir.Constant(phi.type, None), before)  # zeros
         phi.add_incoming(later, loop)
     builder.cbranch(builder.icmp_signed("<", next_step, depth), loop, after)
 
     builder.position_at_end(after)
-    rows_of_c = [builder.add(c, builder.mul(c_row, _INTEGER(n))) for n in range(rows)]
-    targets = {(i, j): builder.add(rows_of_c[i], _INTEGER(j * VECTOR_BYTES)) for i, j in places}
+    return grown
+
+
+def _generate_stores(builder, sums, c, c_row, adds):
+    """Generate the code that writes sums to `c`, or adds them to it."""
     with builder.if_else(adds) as (then, otherwise):
         for branch, is_added in ((then, True), (otherwise, False)):
             with branch:
-                for place, address in targets.items():
-                    target = pointer(builder, address, VECTOR)
-                    before = builder.load(target, align=1) if is_added else zeros
-                    builder.store(builder.fadd(before, grown[place]) if is_added else grown[place], target, align=1)
+                for (i, j), total in sums.items():
+                    row = builder.add(c, builder.mul(c_row, _INTEGER(i)))
+                    target = pointer(builder, builder.add(row, _INTEGER(j * VECTOR_BYTES)), VECTOR)
+                    written = builder.fadd(builder.load(target, align=1), total) if is_added else total
+                    builder.store(written, target, align=1)
 
 
-def _number(builder, address, n, row_bytes):
-    """Load the number n rows below an address."""
-    return builder.load(pointer(builder, builder.add(address, builder.mul(row_bytes, _INTEGER(n))), FLOAT), align=1)
+def _opaque(builder, integer):
+    """Return an integer such that LLVM cannot tell how it was computed. This takes no instruction.
+
+    LLVM would compute the address of each row of `a` from that of the row above, in every step. These additions take
+    a tenth of the time where two threads share a core.
+    """
+    return builder.asm(ir.FunctionType(_INTEGER, [_INTEGER]), "", "=r,0", [integer], side_effect=False)
+
+
+@register_jitable
+def _n_beside(n_vectors):
+    """Return how many of the remaining vectors to compute next. Parts are about equal, since narrow ones are slow."""
+    return -(-n_vectors // 2) if _MOST_VECTORS < n_vectors < 2 * _MOST_VECTORS else min(n_vectors, _MOST_VECTORS)
 
 
 @compiled(void(*[int64] * 10, boolean))
@@ -113,36 +139,45 @@ def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, 
     adds : bool
         Whether to add the product to `c`.
     """
-    for vector in range(0, n_vectors, _MOST_VECTORS):
-        n_beside, row, before = min(_MOST_VECTORS, n_vectors - vector), 0, vector * VECTOR_BYTES
+    vector = 0
+    while vector < n_vectors:
+        n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
         for n in _ROWS:
             while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                _multiply_in_registers(
-                    n, n_beside, a + row * a_row, a_row, a_depth, b + before, b_depth,
-                    c + row * c_row + before, c_row, depth, adds,
-                )  # fmt: skip
+                operands = a + row * a_row, a_row, a_depth, b + before, b_depth, c + row * c_row + before, c_row
+                _block(n, n_beside, operands, depth, adds, 0, 0)
                 row += n
+        vector += n_beside
 
 
-@compiled(void(int64, *[int64] * 10))
-def multiply_halves(kind, a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth):
-    """Add the product of two matrices to `c`, where b has 16-bit numbers and there are few rows.
-
-    The other parameters are those of `multiply`.
+@compiled(void(*[int64] * 10, boolean, int64, types.UniTuple(int64, 2)))
+def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds, kind, ahead):
+    """Do what `multiply` does, with the same result, and prefetch some memory meanwhile.
 
     Parameters
     ----------
     kind : int
-        Dtype of b: FLOAT16 or BFLOAT16.
+        Dtype of b: OWN_KIND, or FLOAT16 or BFLOAT16 if there are at most six rows.
+    ahead : (int, int)
+        Address and number of the bytes to prefetch.
     """
-    for vector in range(0, n_vectors, _MOST_VECTORS):
-        n_beside, row = min(_MOST_VECTORS, n_vectors - vector), 0
-        from_b, to_c = b + vector * VECTOR_BYTES // 2, c + vector * VECTOR_BYTES
-        for n in _FEW_ROWS:
+    is_own, (address, n_bytes) = IS_DOUBLE or kind == OWN_KIND, ahead
+    if is_own and n_bytes == 0:
+        multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds)
+        return
+    vector, pace_of_a_sum = 0, n_bytes / (n_rows * n_vectors * depth)
+    while vector < n_vectors:
+        n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
+        from_b = b + (before if is_own else before // 2)
+        for n in _ROWS_AHEAD:
             while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                from_a, target = a + row * a_row, to_c + row * c_row
-                if kind == FLOAT16:
-                    _multiply_float16(n, n_beside, from_a, a_row, a_depth, from_b, b_depth, target, c_row, depth, True)
+                operands = a + row * a_row, a_row, a_depth, from_b, b_depth, c + row * c_row + before, c_row
+                pace = ceil(pace_of_a_sum * n * n_beside)
+                if is_own:
+                    _block_ahead(n, n_beside, operands, depth, adds, address, pace)
+                elif kind == FLOAT16:
+                    _block_of_float16(n, n_beside, operands, depth, adds, address, pace)
                 else:
-                    _multiply_bfloat16(n, n_beside, from_a, a_row, a_depth, from_b, b_depth, target, c_row, depth, True)
-                row += n
+                    _block_of_bfloat16(n, n_beside, operands, depth, adds, address, pace)
+                row, address = row + n, address + pace * depth
+        vector += n_beside

@@ -1,23 +1,32 @@
 """Reading inputs of any dtype and strides, in place or copied, and packing queries side by side."""
 
+from typing import NamedTuple
+
 import numpy as np
-from numba import boolean, int64, types, void
+from numba import int64, types, void
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba_tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.scratch import LINE_BYTES, PANEL
 
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .vectors import LANES, compiled, load, load_bfloat16, load_float16, pointer, spread, store, transpose
 
 __all__ = [
+    "COPIED",
+    "HALVES_IN_PLACE",
+    "IN_PLACE",
     "ROW",
+    "Rows",
     "address_of",
     "copy_queries",
     "copy_row",
     "copy_rows",
+    "is_contiguous",
+    "locate",
     "pack_queries",
     "padded",
+    "pitch",
     "place",
     "read",
     "readable",
@@ -25,6 +34,7 @@ __all__ = [
 ]
 
 ROW = ITEM * PANEL  # bytes per row of a tile or panel, which has a number for each of 64 queries
+COPIED, IN_PLACE, HALVES_IN_PLACE = range(3)  # see `readable`
 _HALF_LIFT = np.float32(2.0**112)  # from the exponent bias of float16 to that of float32
 _HALF_UNIT = np.float32(2.0**-24)  # the smallest positive number of float16
 _ZERO, _ONE = as_real(0), as_real(1)
@@ -47,6 +57,15 @@ def place(matrices):
 def padded(width):
     """Return a width rounded up to whole vectors."""
     return -(-width // LANES) * LANES
+
+
+@register_jitable
+def pitch(width):
+    """Return the distance of copied rows, in numbers: an odd number of cache lines, so that they use all of a cache.
+
+    A cache keeps only about eight lines whose addresses are equal modulo 4 KiB.
+    """
+    return (-(-width * ITEM // LINE_BYTES) | 1) * LINE_BYTES // ITEM
 
 
 @intrinsic
@@ -113,34 +132,63 @@ def copy_row(row, item_bytes, kind, width, factor, target, target_width):
         write(_ZERO, target + d * ITEM)
 
 
-@compiled(void(int64, int64, int64, int64, int64))
-def copy_rows(rows, row_bytes, n_rows, width, target):
-    """Copy rows so that they are contiguous. The width is a multiple of `LANES`."""
+@compiled(void(*[int64] * 6))
+def copy_rows(rows, row_bytes, n_rows, width, target, target_row):
+    """Copy rows whose width is a multiple of `LANES`. Source and target have row strides in bytes."""
     for i in range(n_rows):
         for e in range(0, width * ITEM, LANES * ITEM):
-            store(load(rows + i * row_bytes + e), target + i * width * ITEM + e)
+            store(load(rows + i * row_bytes + e), target + i * target_row + e)
 
 
-@compiled(
-    types.UniTuple(int64, 3)(int64[:, :, :, ::1], int64, int64, int64, int64, int64, int64, int64, int64, boolean)
-)
-def readable(chunks, batch, chunk, which, head, first, n_rows, room, room_width, takes_halves):
-    """Return the address, row stride in bytes and dtype of some keys (`which` is 0) or values (1) of a head.
+class Rows(NamedTuple):
+    """Some keys or values of a head, as the caller has stored them."""
 
-    They are copied to `room` unless they are contiguous rows of this type and of width `room_width`. If
-    `takes_halves`, rows of 16-bit numbers are not copied, either.
+    address: int
+    row_bytes: int
+    item_bytes: int
+    kind: int  # dtype
+    width: int
+    n: int
+
+
+@register_jitable
+def _rows(place, head, first, n):
+    return Rows(place[0] + head * place[1] + first * place[2], place[2], place[3], place[4], place[5], n)
+
+
+@register_jitable
+def locate(chunks, batch, chunk, head, first, n):
+    """Return the `Rows` of n keys of a chunk, and of their values; see `cqs.kernels.numba_tables.places_of_keys`."""
+    return _rows(chunks[batch, chunk, 0], head, first, n), _rows(chunks[batch, chunk, 1], head, first, n)
+
+
+@register_jitable
+def is_contiguous(rows):
+    """Return whether each of some `Rows` begins where the one before ends."""
+    return 0 < rows.item_bytes <= ITEM and rows.row_bytes == rows.width * rows.item_bytes
+
+
+@compiled(types.UniTuple(int64, 3)(types.NamedUniTuple(int64, len(Rows._fields), Rows), int64, int64, int64))
+def readable(rows, room, room_width, access):
+    """Return the address, row stride in bytes and dtype from which to read some `Rows`.
+
+    If `access` is COPIED, they are copied to `room`, a `pitch` apart, where products read them fastest: the rows of
+    callers are often a power of 2 apart, and their vectors cross cache lines. IN_PLACE saves the copy for rows of
+    `room_width` adjacent numbers of this type, and HALVES_IN_PLACE also if these have 16 bits. Other rows are then
+    copied without gaps.
     """
-    address = chunks[batch, chunk, which, 0] + head * chunks[batch, chunk, which, 1]
-    row_bytes, item_bytes = chunks[batch, chunk, which, 2], chunks[batch, chunk, which, 3]
-    kind, width = chunks[batch, chunk, which, 4], chunks[batch, chunk, which, 5]
-    address += first * row_bytes
-    if width == room_width and kind == OWN_KIND and item_bytes == ITEM:
-        return address, row_bytes, OWN_KIND
-    if width == room_width and takes_halves and kind in (FLOAT16, BFLOAT16) and item_bytes == _HALF:
+    address, row_bytes, item_bytes, kind, width, n_rows = rows
+    is_own = width == room_width and kind == OWN_KIND and item_bytes == ITEM
+    is_half = width == room_width and kind in (FLOAT16, BFLOAT16) and item_bytes == _HALF
+    if (is_own and access != COPIED) or (is_half and access == HALVES_IN_PLACE):
         return address, row_bytes, kind
-    for i in range(n_rows):
-        copy_row(address + i * row_bytes, item_bytes, kind, width, _ONE, room + i * room_width * ITEM, room_width)
-    return room, room_width * ITEM, OWN_KIND
+    room_row = (pitch(room_width) if access == COPIED else room_width) * ITEM
+    if is_own and width % LANES == 0:
+        copy_rows(address, row_bytes, n_rows, width, room, room_row)
+    else:
+        for i in range(n_rows):
+            copy_row(address + i * row_bytes, item_bytes, kind, width, _ONE, room + i * room_row, room_width)
+    return room, room_row, OWN_KIND
 
 
 @compiled(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64))

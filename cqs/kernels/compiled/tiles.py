@@ -1,4 +1,4 @@
-"""Attention of one panel of queries to some keys: tiles of scores become weights, and are multiplied by values."""
+"""Attention of a block of queries to some keys: tiles of scores become weights, and are multiplied by values."""
 
 import numpy as np
 from numba import boolean, int64, njit, void
@@ -8,11 +8,13 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .dots import are_few, score_few
 from .functions import LIFT, lifted_exp2
-from .hiding import are_hidden, hide, seen_by_lanes
-from .number import IS_DOUBLE, ITEM, LIMITS, OWN_KIND, REAL, as_real
-from .panels import PANEL_TYPE
-from .products import multiply, multiply_halves
-from .reading import ROW, read
+from .hiding import Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_part, seen_where
+from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
+from .panels import PANEL_TYPE, n_panels_of, panel_of
+from .prefetching import span_of
+from .products import multiply_ahead
+from .reading import COPIED, HALVES_IN_PLACE, IN_PLACE, ROW, is_contiguous, locate, read, readable
+from .rounding import round_small_to_zero
 from .scores import change_scores
 from .vectors import LANES, VECTOR_BYTES, any_less, compiled, inlined, load, spread, store, where_less
 
@@ -21,6 +23,7 @@ __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "wei
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
+_MOST_IN_PLACE = 2 * PANEL  # queries; for more, a copy of keys and values saves more time than it takes
 _ENOUGH = as_real(8)  # weights may reach 2^8 before the maximum is raised
 
 
@@ -82,6 +85,8 @@ def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
         offset = n * VECTOR_BYTES
         if raise_tops(scores + offset, n_keys, times, tops + offset, totals + offset, factors + offset):
             grew |= 1 << n
+    for n in range(n_vectors):  # a loop of its own, whose constants fit in 16 registers
+        offset = n * VECTOR_BYTES
         shift = compared(load(tops + offset))
         part = spread(_ZERO)  # a separate sum, so that small weights are not lost beside the total
         for i in range(n_keys):
@@ -143,33 +148,65 @@ def rescale(panel, factors, grew, is_kept):
 
 
 @inlined
-def add_keys(panel, keys, change, tile, between, room, factor, is_kept):
-    """Add some keys to the sums of a panel.
+def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
+    """Add the keys of one tile to the sums of a panel, and prefetch the next."""
+    seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, room.between)
+    key, n = seen_part(seen, keys.first, keys.first + keys.n)
+    if n <= 0:
+        return
+    k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
+    tile, n_vectors = room.tile, -(-panel.n_lanes // LANES)
+    factors, totals = room.between + 2 * ROW, panel.sums + panel.width * ROW
+    if are_few(panel.n_lanes, panel.depth):
+        score_few(k, keys.k_row, keys.k_type, n, panel.queries, panel.n_lanes, panel.depth, tile, k_ahead)
+    else:
+        multiply_ahead(
+            k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False, OWN_KIND, k_ahead
+        )
+    if change.is_made:
+        token, lane, n_lanes = keys.token + key, panel.lane, panel.n_lanes
+        change_scores(change, tile, n, token, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
+    hide(tile, key, n, keys, seen, panel.n_rows, panel.lane, panel.n_lanes, room.between)
+    grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
+    if grew != 0:
+        rescale(panel, factors, grew, is_kept)
+    v_row, row, n_wide = keys.v_row, panel.width * ITEM, panel.width // LANES
+    multiply_ahead(tile, ITEM, ROW, v, v_row, panel.sums, row, panel.n_lanes, n_wide, n, True, keys.v_type, v_ahead)
 
-    `tile`, `between` and `room` are buffers for a tile of scores, for three numbers per lane, and for `change_scores`.
+
+@register_jitable
+def _tile_at(chunks, batch, head, runs, p, key, most_keys):
+    """Return the `Rows` of the keys and values of the tile that begins at number `key` of run `p`."""
+    return locate(chunks, batch, runs[p, 0], head, runs[p, 1] + key, min(TILE_KEYS, most_keys, runs[p, 2] - key))
+
+
+@register_jitable
+def _access(block, rows):
+    """Return how a block reads keys or values; see `readable`."""
+    if are_few(block.n_lanes, block.depth):
+        return HALVES_IN_PLACE
+    return IN_PLACE if block.n_lanes <= _MOST_IN_PLACE and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
+
+
+@inlined
+def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept):
+    """Add the keys of one tile, from number `key` of run `p` on, to the sums of all panels of a block.
+
+    Return their number, and the run and key to continue with. See `attend` for the arguments, and for the buffers in
+    `room`. The runs of the block end before number `end`.
     """
-    n_vectors, end = -(-panel.n_lanes // LANES), keys.first + keys.n
-    factors, totals = between + 2 * ROW, panel.sums + panel.width * ROW
-    seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, between)
-    for key in range(keys.first, end, TILE_KEYS):
-        n = min(TILE_KEYS, end - key)
-        flags = keys.hidden_at + key if keys.hidden_at != 0 else 0
-        if seen[3] <= key or seen[0] >= key + n or are_hidden(flags, n):
-            continue
-        k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
-        if are_few(panel.n_lanes, panel.depth):
-            score_few(k, keys.k_row, keys.k_type, n, panel.queries, panel.n_lanes, panel.depth, tile)
-        else:
-            multiply(k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False)
-        if change.is_made:
-            token, lane, n_lanes = keys.token + key, panel.lane, panel.n_lanes
-            change_scores(change, tile, n, token, panel.tokens, panel.n_rows, lane, n_lanes, room)
-        hide(tile, key, n, keys, seen, panel.n_rows, panel.lane, panel.n_lanes, between)
-        grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
-        if grew != 0:
-            rescale(panel, factors, grew, is_kept)
-        row, n_wide = panel.width * ITEM, panel.width // LANES
-        if IS_DOUBLE or keys.v_type == OWN_KIND:
-            multiply(tile, ITEM, ROW, v, keys.v_row, panel.sums, row, panel.n_lanes, n_wide, n, True)
-        else:
-            multiply_halves(keys.v_type, tile, ITEM, ROW, v, keys.v_row, panel.sums, row, panel.n_lanes, n_wide, n)
+    k_rows, v_rows = _tile_at(chunks, batch, head, runs, p, key, most_keys)
+    n, kind, hidden = k_rows.n, runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags)
+    next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
+    if hidden == 0 or not are_hidden(hidden + key, n):
+        k = readable(k_rows, room.keys, block.depth, _access(block, k_rows))
+        v = readable(v_rows, room.values, block.width, _access(block, v_rows))
+        round_small_to_zero()
+        keys = Keys(*k, *v, key, n, kind, seen_where(kind, runs[p, 4], flags), runs[p, 5], hidden)
+        k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
+        for i in range(n_panels):
+            if i == n_panels - 1 and next_p < end:
+                next_k, next_v = _tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
+                k_ahead, v_ahead = span_of(next_k), span_of(next_v)
+            _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)
+    return n, next_p, next_key

@@ -1,0 +1,33 @@
+"""Prefetching: the next keys and values are loaded into the cache while the current ones are multiplied.
+
+Products read a tile column by column, which processors do not foresee. With few queries, they would wait for memory
+most of the time. So each step of a product asks for the next cache lines of the following tile. Memory keeps up only if
+it is asked in order and at an even pace: bursts between products, or columns of the next tile, gain little.
+"""
+
+from llvmlite import ir
+from numba.core import cgutils
+from numba.extending import register_jitable
+
+from cqs.schedule.scratch import LINE_BYTES
+
+from .reading import is_contiguous
+
+__all__ = ["generate_prefetch", "span_of"]
+
+
+@register_jitable
+def span_of(rows):
+    """Return the address of some `Rows`, and how many bytes to prefetch: all if they are contiguous, else none."""
+    return rows.address, rows.n * rows.row_bytes if is_contiguous(rows) else 0
+
+
+def generate_prefetch(builder, address, n_bytes):
+    """Generate instructions that begin to load some bytes. They never fail, whatever the address."""
+    option, byte = ir.IntType(32), ir.IntType(8).as_pointer()
+    kind = ir.FunctionType(ir.VoidType(), [byte, option, option, option])
+    prefetch = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
+    for_reading, to_level_2, of_data = option(0), option(2), option(1)
+    for offset in range(0, n_bytes, LINE_BYTES):
+        line = builder.inttoptr(builder.add(address, address.type(offset)), byte)
+        builder.call(prefetch, [line, for_reading, to_level_2, of_data])
