@@ -26,6 +26,7 @@ from cqs.machine import available_cpus
 from cqs.types import Array, DType, Namespace
 
 __all__ = [
+    "can_replace",
     "dtype_of",
     "is_cupy",
     "is_numpy",
@@ -39,6 +40,7 @@ __all__ = [
     "overlaps_itself",
     "plain_arithmetic",
     "refuse_gradients",
+    "row_dots",
     "usual_threads",
     "without_gradients",
 ]
@@ -173,6 +175,25 @@ def is_of_jax(array: Any) -> bool:
 def is_writeable(array: Array) -> bool:
     """Whether an array can be written to. False for read-only arrays, and for libraries with immutable arrays."""
     return bool(is_writeable_array(array))
+
+
+def can_replace(array: Array, rows: Array) -> bool:
+    """Whether rows may replace an array: both are NumPy arrays of the same layout, and the rows own their memory."""
+    if not (isinstance(rows, np.ndarray) and isinstance(array, np.ndarray)):
+        return False
+    base = rows if rows.base is None else rows.base
+    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == rows.nbytes
+    is_alike = rows.shape == array.shape and rows.dtype == array.dtype and rows.strides == array.strides
+    return is_own and is_alike and rows.flags.writeable
+
+
+def row_dots(a: Array, b: Array, dtype: DType) -> Array:
+    """Return the dot products along the last axis, computed in `dtype`. NumPy needs no temporary arrays for that."""
+    xp = namespace_of(a=a)
+    if is_numpy(xp):
+        a, b = (x if x.strides[-1] == x.itemsize else x.copy() for x in (a, b))  # or the bits would depend on strides
+        return np.einsum("...e,...e->...", a, b, dtype=dtype)
+    return xp.sum(xp.astype(a, dtype, copy=False) * xp.astype(b, dtype, copy=False), axis=-1)
 
 
 def refuse_gradients(**arrays: Array) -> None:

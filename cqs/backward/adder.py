@@ -1,6 +1,6 @@
 """The `Tiler` of the backward pass: it sums the contributions of tasks to the gradients, each task exactly once."""
 
-from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
+from cqs.backend.arrays import can_replace, dtype_of, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.worker import GradientResult
@@ -68,6 +68,17 @@ class GradientAdder:
             return GradientsWithBias(*gradients, self._xp.astype(dbias, self._bias.dtype, copy=False))
 
     def _sum(self, result: GradientResult) -> None:
+        parts = [*result.queries, *(x for chunk in result.keys for x in chunk)]
+        if len(self._plan) == 1 and len(parts) == 3 and all(map(can_replace, (self._dq, self._dk, self._dv), parts)):
+            self._dq, self._dk, self._dv = parts  # saves a pass, and the memory of the zeros stays untouched
+        else:
+            self._sum_rows(result)
+        if result.captured:
+            self.captured = added(self.captured, result.captured)
+        if self._shape is not None:
+            self._sum_bias(self._shape, result)
+
+    def _sum_rows(self, result: GradientResult) -> None:
         heads: HeadBlock | None = result.task.heads
         of_queries = (...,) if heads is None else heads.of_queries
         of_keys = (...,) if heads is None else heads.of_keys
@@ -77,10 +88,6 @@ class GradientAdder:
             rows = slice(group.start, group.stop)
             self._dk[(*of_keys, rows, slice(None))] += dk
             self._dv[(*of_keys, rows, slice(None))] += dv
-        if result.captured:
-            self.captured = added(self.captured, result.captured)
-        if self._shape is not None:
-            self._sum_bias(self._shape, result)
 
     def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
         if len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole:

@@ -8,6 +8,7 @@ work on one block is in `cqs.kernels.compiled.backward`.
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from math import prod
 from typing import NamedTuple
@@ -228,14 +229,29 @@ class _Call:
     def run(self, share: list[_Part], work: Workspace) -> None:
         """Compute the parts of a share in the buffers of one thread."""
         for part in share:
-            steps = self._steps(part.blocks, len(part.heads))
-            first, is_long = next(steps), next(steps, None) is not None
-            if not is_long:  # all heads at once, with the same tables
-                self._run_steps(part, part.heads, [first], work)
+            table = self._only_table(part)
+            if table is not None:  # all heads at once
+                self._run_steps(part, part.heads, [table], work)
+                del table  # frees it before the next one is made
                 continue
-            del steps, first  # frees their tables
             for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
                 self._run_steps(part, part.heads[n : n + 1], self._steps(part.blocks, 1), work)
+
+    @lazy_property
+    def _last_table(self) -> dict[tuple[object, ...], Tables | None]:
+        """Holds the last answer of `_only_table`, which the parts of other heads ask for again."""
+        return {}
+
+    def _only_table(self, part: _Part) -> Tables | None:
+        """Return the table of a part, or None if it needs several."""
+        key = len(part.heads), *part.blocks
+        with suppress(KeyError):
+            return self._last_table[key]
+        self._last_table.clear()
+        steps = self._steps(part.blocks, len(part.heads))
+        first = next(steps)
+        table = self._last_table[key] = first if next(steps, None) is None else None
+        return table
 
     def _steps(self, blocks: Sequence[range], n_items: int) -> Iterator[Tables]:
         """Yield the tables of some blocks, each limited to the work between two checks for `n_items` items."""

@@ -2,8 +2,8 @@
 
 from math import prod
 
-from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, without_gradients
-from cqs.backward.source import check_dlse, defined_dlse, delta_of
+from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, row_dots, without_gradients
+from cqs.backward.source import check_dlse, defined_dlse
 from cqs.checks import broadcasts
 from cqs.errors import DTypeError, ShapeError
 from cqs.kernels.recomputed_weights import unseeing
@@ -70,7 +70,7 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
             block = (..., slice(rows.start, rows.stop))
             block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
             # outputs of 0 add nothing, whatever their gradients: rows that see no key may have NaN there
-            delta = delta_of(xp.where(block_out == 0, xp.zeros_like(block_out), block_dout), block_out, wide)
+            delta = row_dots(xp.where(block_out == 0, xp.zeros_like(block_out), block_dout), block_out, wide)
             delta = delta if dlse is None else delta - defined_dlse(xp, dlse[block], lse[block])
             of_heads -= xp.sum(xp.exp(logits - of_rows[block]) * delta, axis=-1)
         n_more = of_heads.ndim - sink_logits.ndim

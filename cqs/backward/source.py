@@ -2,23 +2,16 @@
 
 from dataclasses import dataclass
 
-from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.backend.arrays import dtype_of, namespace_of, row_dots
 from cqs.backward.kernel import QueryRows
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.kernels import KeyChunk
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock
 from cqs.sources import Input, InputSource
-from cqs.types import Array, DType, Namespace
+from cqs.types import Array, Namespace
 
-__all__ = ["GradientSource", "check_dlse", "defined_dlse", "delta_of"]
-
-
-def delta_of(dout: Array, out: Array, dtype: DType) -> Array:
-    """Return the dot products of outputs and their gradients, `(*, T)`, in the given dtype."""
-    xp = namespace_of(dout=dout)
-    delta: Array = xp.sum(xp.astype(dout, dtype, copy=False) * xp.astype(out, dtype, copy=False), axis=-1)
-    return delta
+__all__ = ["GradientSource", "check_dlse", "defined_dlse"]
 
 
 def check_dlse(dlse: Array, lse: Array) -> None:
@@ -74,7 +67,7 @@ class GradientSource:
         )
         xp = namespace_of(dout=dout)
         dtype = dtype_of(xp, self.problem.accumulator_dtype)
-        delta = delta_of(dout, out, dtype)
+        delta = row_dots(dout, out, dtype)
         if self.dlse is not None:
             dlse = self.dlse.read(lead, group.start, group.stop)
             delta = delta - defined_dlse(xp, dlse, lse)[..., 0]

@@ -46,11 +46,10 @@ def places(arrays: Sequence[npt.NDArray[Any]], kind: int) -> Integers:
     rows = [(place(x), *x.strides[-3:], kind, x.shape[-1]) for x in arrays]
     numbers = np.array(rows, np.int64)[None]
     batch = arrays[0].shape[:-3]
-    if batch:
+    if prod(batch) != 1:
         numbers = np.repeat(numbers, prod(batch), axis=0)
-        for n, array in enumerate(arrays):
-            for at, stride in zip(np.indices(batch), array.strides, strict=False):
-                numbers[:, n, 0] += at.reshape(-1) * stride
+        strides = np.array([x.strides[:-3] for x in arrays], np.int64)
+        numbers[:, :, 0] += (strides @ np.indices(batch).reshape(len(batch), -1)).T
     return numbers
 
 

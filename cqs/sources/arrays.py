@@ -3,10 +3,9 @@
 from dataclasses import dataclass, field
 from math import prod
 
-import numpy as np
 from array_api_compat import is_cupy_array
 
-from cqs.backend.arrays import dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
+from cqs.backend.arrays import can_replace, dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.output import steps
@@ -72,7 +71,7 @@ class ArrayOutput:
 
         Rows of another dtype are converted in small parts. CuPy converts them as it copies, without a temporary array.
         """
-        if self.is_new and lead is None and _can_replace(self.array, rows):
+        if self.is_new and lead is None and can_replace(self.array, rows):
             self.array = rows
             return
         heads = (...,) if lead is None else lead
@@ -90,16 +89,6 @@ class ArrayOutput:
 
     def abandon(self) -> None:
         """Do nothing. The contents of the array are undefined."""
-
-
-def _can_replace(array: Array, rows: Array) -> bool:
-    """Whether rows may replace an array: both are NumPy arrays of the same layout, and the rows own their memory."""
-    if not (isinstance(rows, np.ndarray) and isinstance(array, np.ndarray)):
-        return False
-    base = rows if rows.base is None else rows.base
-    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == rows.nbytes
-    is_alike = rows.shape == array.shape and rows.dtype == array.dtype and rows.strides == array.strides
-    return is_own and is_alike and rows.flags.writeable
 
 
 def check_out(out: Array, problem: AttentionProblem, **inputs: Array) -> None:
