@@ -23,7 +23,7 @@ __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "wei
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
-_MOST_IN_PLACE = 2 * PANEL  # queries; for more, a copy of keys and values saves more time than it takes
+_MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of the rows saves more time than it takes
 _ENOUGH = as_real(8)  # weights may reach 2^8 before the maximum is raised
 
 
@@ -185,7 +185,8 @@ def _access(block, rows):
     """Return how a block reads keys or values; see `readable`."""
     if are_few(block.n_lanes, block.depth):
         return HALVES_IN_PLACE
-    return IN_PLACE if block.n_lanes <= _MOST_IN_PLACE and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
+    is_brief = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE
+    return IN_PLACE if is_brief and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
 
 
 @inlined
