@@ -35,6 +35,7 @@ def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed
     with (copy / "schedule" / "scratch.py").open("a") as file:
         file.write("PANEL = 128\n")
     assert answer_and_hits() == ["128", "0"]
+    assert sorted(path.suffix for path in tmp_path.glob("cache/*/*")) == [".nbc", ".nbi"]  # the old version is gone
 
 
 def test_the_version_covers_every_file_that_compiled_code_imports() -> None:

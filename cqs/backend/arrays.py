@@ -23,6 +23,7 @@ from array_api_compat import (
 from cqs.backend.subnormals import are_lost, with_subnormals
 from cqs.errors import BackendError
 from cqs.machine import available_cpus
+from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.types import Array, DType, Namespace
 
 __all__ = [
@@ -188,12 +189,19 @@ def can_replace(array: Array, rows: Array) -> bool:
 
 
 def row_dots(a: Array, b: Array, dtype: DType) -> Array:
-    """Return the dot products along the last axis, computed in `dtype`. NumPy needs no temporary arrays for that."""
+    """Return the dot products of the rows of two arrays `(*, T, E)`, computed in `dtype`.
+
+    NumPy computes them in parts that stay in the cache. It adds contiguous products pairwise, so sums of long rows are
+    accurate, and do not depend on the strides of the arrays.
+    """
     xp = namespace_of(a=a)
-    if is_numpy(xp):
-        a, b = (x if x.strides[-1] == x.itemsize else x.copy() for x in (a, b))  # or the bits would depend on strides
-        return np.einsum("...e,...e->...", a, b, dtype=dtype)
-    return xp.sum(xp.astype(a, dtype, copy=False) * xp.astype(b, dtype, copy=False), axis=-1)
+    if not is_numpy(xp):
+        return xp.sum(xp.astype(a, dtype, copy=False) * xp.astype(b, dtype, copy=False), axis=-1)
+    dots = np.empty(a.shape[:-1], dtype)
+    step = max(MERGE_BLOCK // max(a[..., :1, :].size, 1), 1)
+    for rows in (slice(first, first + step) for first in range(0, a.shape[-2], step)):
+        dots[..., rows] = np.multiply(a[..., rows, :], b[..., rows, :], dtype=dtype, order="C").sum(axis=-1)
+    return dots
 
 
 def refuse_gradients(**arrays: Array) -> None:

@@ -232,7 +232,7 @@ class _Call:
             table = self._only_table(part)
             if table is not None:  # all heads at once
                 self._run_steps(part, part.heads, [table], work)
-                del table  # frees it before the next one is made
+                del table  # so that `_only_table` can free it
                 continue
             for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
                 self._run_steps(part, part.heads[n : n + 1], self._steps(part.blocks, 1), work)
@@ -243,7 +243,7 @@ class _Call:
         return {}
 
     def _only_table(self, part: _Part) -> Tables | None:
-        """Return the table of a part, or None if it needs several."""
+        """Return the table of a part, or None if it needs several. Threads share tables, and only read them."""
         key = len(part.heads), *part.blocks
         with suppress(KeyError):
             return self._last_table[key]

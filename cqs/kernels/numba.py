@@ -2,7 +2,7 @@
 
 Rows are cut into blocks by the shapes alone, and each block of each head is computed by one thread, so the result is
 bitwise the same on any number of threads. `cqs.kernels.compiled.loops` computes a block: scores never leave the core's
-caches, keys and values are read in place, and the GIL is released. On processors with Intel's AMX, matrix products use
+caches, keys and values are prefetched, and the GIL is released. On processors with Intel's AMX, matrix products use
 AMX, which is as exact and takes at most half of the time.
 """
 

@@ -41,10 +41,10 @@ LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enou
 _LEAST_ITEMS = 32  # the same for the compiled kernel, which is as fast with small blocks
 _ROWS_IN_ALL, _COLUMNS_IN_ALL = 1024, 4096  # most rows, and most rows or columns, over all heads of a unit's block
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
-MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels
+MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
-_BACKWARD_BUFFERS = 13
+_BACKWARD_BUFFERS = 13  # those of `room_sizes`, and the sums of keys and of values
 LINE_BYTES = 64  # of a cache line
 _LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
@@ -93,7 +93,7 @@ class NumbaBlock(NamedTuple):
     lanes : int
         Most queries, over all heads, that are computed together.
     keys : int
-        Keys that are reused by successive blocks. They are copied if they cannot be read in place.
+        Most keys that are copied at a time, for all panels of a block. Without AMX, it is at most one tile.
     table_bytes : int
         Most bytes of tables about single rows, such as which keys they see.
     """

@@ -104,7 +104,7 @@ def _raise_tops(tile, scores, times, totals, factors, shifts, parts):
 
 @inlined
 def add_keys_by_amx(block, joined, change, room, between, noted, factor, is_kept):
-    """Do what `add_keys` does, for all panels of a block and by AMX. `amx_room` gives the size of `room`."""
+    """Add joined keys to the sums of all panels of a block and by AMX. `amx_room` gives the size of `room`."""
     factors, times = between + 2 * ROW, spread(factor)
     scores, later, weights, weights_before = room, room + _TILE_ROOM, room + 2 * _TILE_ROOM, room + 7 * _TILE_ROOM // 2
     parts = room + 5 * _TILE_ROOM

@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
@@ -54,10 +55,20 @@ class QuickCache(FunctionCache):
 
     def save_overload(self, sig, data):
         """Save a compiled function. If the disk is full, the next process will have to compile it again."""
+        _remove_other_versions(self.cache_path)
         try:
             super().save_overload(sig, data)
         except OSError as error:
             _warn(self.cache_path, error.strerror)
+
+
+@cache  # once, not for each function
+def _remove_other_versions(folder):
+    """Delete what was compiled from earlier sources. Each installation has a folder of its own."""
+    with suppress(OSError):
+        for path in Path(folder).glob(f"*.{DTYPE}.*nb[ic]"):
+            if _version() not in path.name:
+                path.unlink(missing_ok=True)
 
 
 @cache  # once, not for each function

@@ -47,7 +47,7 @@ _ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffe
 def _room_sizes(n_lanes, n_keys, width, value_width):
     """Return the sizes of the buffers that `attend` needs, in numbers, in the order of `_Room`.
 
-    `n_lanes` queries are computed together, and `n_keys` keys are copied at a time. The buffers hold panels of queries,
+    `n_lanes` queries are computed together, with up to `n_keys` keys at a time. The buffers hold panels of queries,
     one panel's queries row by row, a tile of scores, keys, values, sums and totals of recent keys, those of earlier
     keys, maxima, temporary values of a panel's lanes and of `change_scores`, and for AMX pieces of keys, pieces of
     values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split yet.

@@ -164,7 +164,7 @@ def locate(chunks, batch, chunk, head, first, n):
 
 @register_jitable
 def is_contiguous(rows):
-    """Return whether each of some `Rows` begins where the one before ends."""
+    """Return whether some `Rows` follow each other in memory, so that all cache lines between them are read."""
     return 0 < rows.item_bytes <= ITEM and rows.row_bytes == rows.width * rows.item_bytes
 
 

@@ -21,7 +21,6 @@ from .number import IS_DOUBLE, ITEM, OWN_KIND, REAL
 __all__ = [
     "FLOAT",
     "HAS_32_REGISTERS",
-    "HAS_512_BITS",
     "HAS_AMX_TILES",
     "INTEGERS",
     "LANES",
@@ -49,12 +48,12 @@ __all__ = [
 _SYSTEM, _, _NAMED = cpu_target.target_context.codegen().magic_tuple()  # the target that Numba compiles for
 _FEATURES = _NAMED.split(",")
 _IS_ARM = _SYSTEM.startswith(("aarch64", "arm64"))  # all have the features needed here, listed or not
-HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
+_HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
 _READS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
-HAS_32_REGISTERS = _IS_ARM or HAS_512_BITS
+HAS_32_REGISTERS = _IS_ARM or _HAS_512_BITS
 _HAS_AMX = {"+amx-tile", "+amx-bf16", "+avx512f", "+avx512bw"} <= set(_FEATURES) and platform.system() == "Linux"
 HAS_AMX_TILES = _HAS_AMX and not IS_DOUBLE
-VECTOR_BYTES = 64 if HAS_512_BITS else 32 if _HAS_256_BITS else 16
+VECTOR_BYTES = 64 if _HAS_512_BITS else 32 if _HAS_256_BITS else 16
 LANES = VECTOR_BYTES // ITEM  # numbers per vector
 FLOAT = ir.DoubleType() if IS_DOUBLE else ir.FloatType()
 VECTOR = ir.VectorType(FLOAT, LANES)
