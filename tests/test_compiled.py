@@ -120,7 +120,7 @@ def test_logarithms_are_right_to_two_units_in_the_last_place() -> None:
 
 @pytest.mark.parametrize("n_vectors", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("n_rows", range(1, 20))
-@pytest.mark.parametrize("depth", [1, 7])
+@pytest.mark.parametrize("depth", [1, 7, 300])
 def test_products_in_registers(n_rows: int, n_vectors: int, depth: int) -> None:
     rng = np.random.default_rng(n_rows)
     a, b, c = (rng.integers(-9, 9, shape).astype(np.float32) for shape in ((n_rows, depth), (depth, 99), (n_rows, 99)))
@@ -136,6 +136,16 @@ def test_products_in_registers(n_rows: int, n_vectors: int, depth: int) -> None:
                 *(n_rows, n_vectors, depth, adds, *options),
             )
             np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.parametrize("options", [(), (FLOAT32, (0, 64))], ids=["plain", "prefetching"])
+@pytest.mark.parametrize("depth", [128, 576, 4096])
+def test_scores_of_wide_heads_are_as_accurate_as_those_of_narrow_ones(depth: int, options: tuple) -> None:
+    rng = np.random.default_rng(depth)
+    a, b, c = (rng.random(shape, np.float32) for shape in ((30, depth), (depth, PANEL), (30, PANEL)))
+    operands = a.ctypes.data, *a.strides, b.ctypes.data, b.strides[0], c.ctypes.data, c.strides[0]
+    (multiply_ahead if options else multiply)(*operands, len(a), PANEL // LANES, depth, False, *options)
+    assert np.std(c / (a.astype(np.float64) @ b) - 1) < 2 * np.finfo(np.float32).eps
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])

@@ -25,6 +25,7 @@ _MOST_VECTORS = 4 if HAS_32_REGISTERS else 3 if VECTOR_BYTES == 32 else 2  # vec
 _MOST_SUMS = 24 if HAS_32_REGISTERS else 12  # vectors in a block of sums; leaves registers for a and b
 _ROWS = (12, 8, 6, 4, 3, 2, 1)  # possible heights of a block of sums; the largest that fits is used
 _ROWS_AHEAD, _FEW_ROWS = _ROWS[1:], _ROWS[2:]  # with registers left for prefetching; for few queries
+_MOST_DEPTH = 128  # products per partial sum: the error of one long sum would exceed that of the plain formula
 _INTEGER = ir.IntType(64)
 
 
@@ -124,7 +125,7 @@ def _n_beside(n_vectors):
 def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds):
     """Write the product of two matrices to `c`, or add it to `c`.
 
-    Each number is accumulated in the order of `depth`, so the result does not depend on the length of vectors.
+    Each number is accumulated in the order of `depth`, in parts. It does not depend on the length of vectors.
 
     Parameters
     ----------
@@ -139,15 +140,17 @@ def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, 
     adds : bool
         Whether to add the product to `c`.
     """
-    vector = 0
-    while vector < n_vectors:
-        n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
-        for n in _ROWS:
-            while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                operands = a + row * a_row, a_row, a_depth, b + before, b_depth, c + row * c_row + before, c_row
-                _block(n, n_beside, operands, depth, adds, 0, 0)
-                row += n
-        vector += n_beside
+    for first in range(0, depth, _MOST_DEPTH):
+        vector, n_steps = 0, min(_MOST_DEPTH, depth - first)
+        while vector < n_vectors:
+            n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
+            for n in _ROWS:
+                while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
+                    operands = a + row * a_row, a_row, a_depth, b + before, b_depth, c + row * c_row + before, c_row
+                    _block(n, n_beside, operands, n_steps, adds, 0, 0)
+                    row += n
+            vector += n_beside
+        a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
 
 
 @compiled(void(*[int64] * 10, boolean, int64, types.UniTuple(int64, 2)))
@@ -165,19 +168,22 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
     if is_own and n_bytes == 0:
         multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds)
         return
-    vector, pace_of_a_sum = 0, n_bytes / (n_rows * n_vectors * depth)
-    while vector < n_vectors:
-        n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
-        from_b = b + (before if is_own else before // 2)
-        for n in _ROWS_AHEAD:
-            while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                operands = a + row * a_row, a_row, a_depth, from_b, b_depth, c + row * c_row + before, c_row
-                pace = ceil(pace_of_a_sum * n * n_beside)
-                if is_own:
-                    _block_ahead(n, n_beside, operands, depth, adds, address, pace)
-                elif kind == FLOAT16:
-                    _block_of_float16(n, n_beside, operands, depth, adds, address, pace)
-                else:
-                    _block_of_bfloat16(n, n_beside, operands, depth, adds, address, pace)
-                row, address = row + n, address + pace * depth
-        vector += n_beside
+    pace_of_a_sum = n_bytes / (n_rows * n_vectors * depth)
+    for first in range(0, depth, _MOST_DEPTH):
+        vector, n_steps = 0, min(_MOST_DEPTH, depth - first)
+        while vector < n_vectors:
+            n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
+            from_b = b + (before if is_own else before // 2)
+            for n in _ROWS_AHEAD:
+                while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
+                    operands = a + row * a_row, a_row, a_depth, from_b, b_depth, c + row * c_row + before, c_row
+                    pace = ceil(pace_of_a_sum * n * n_beside)
+                    if is_own:
+                        _block_ahead(n, n_beside, operands, n_steps, adds, address, pace)
+                    elif kind == FLOAT16:
+                        _block_of_float16(n, n_beside, operands, n_steps, adds, address, pace)
+                    else:
+                        _block_of_bfloat16(n, n_beside, operands, n_steps, adds, address, pace)
+                    row, address = row + n, address + pace * n_steps
+            vector += n_beside
+        a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
