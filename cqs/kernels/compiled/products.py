@@ -110,7 +110,7 @@ def _opaque(builder, integer):
     """Return an integer such that LLVM cannot tell how it was computed. This takes no instruction.
 
     LLVM would compute the address of each row of `a` from that of the row above, in every step. These additions take
-    a tenth of the time where two threads share a core.
+    up to a tenth of the time on a busy machine.
     """
     return builder.asm(ir.FunctionType(_INTEGER, [_INTEGER]), "", "=r,0", [integer], side_effect=False)
 
