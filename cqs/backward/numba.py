@@ -31,7 +31,7 @@ from cqs.kernels.numba_steps import least_rows
 from cqs.kernels.numba_tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, MOST_NUMBA_KEYS
+from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, LONGEST_VECTOR, MOST_NUMBA_KEYS
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
@@ -135,7 +135,7 @@ class _Call:
     def blocks(self) -> list[range]:
         """Blocks that the rows are cut into."""
         region = self.without_hidden_keys[0]
-        return row_blocks(region, BACKWARD_LANES, BACKWARD_LANES, _SMALL_ROWS, least_rows(region))
+        return row_blocks(region, BACKWARD_LANES, BACKWARD_LANES, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def without_hidden_keys(self) -> tuple[Region, Booleans]:

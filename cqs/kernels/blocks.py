@@ -25,13 +25,15 @@ def split_scale(scale: float) -> tuple[float, float]:
     return (scale, 1.0) if 2.0**-20 <= abs(scale) <= 2.0**20 else (1.0, scale)
 
 
-def row_blocks(region: Region, most: int, most_masked: int, small: int = SMALL_ROWS, least: int = 1) -> list[range]:
+def row_blocks(
+    region: Region, most: int, most_masked: int, small: int = SMALL_ROWS, least: int = 1, lanes: int = 1
+) -> list[range]:
     """Cut the rows of a region into blocks.
 
     A block has at most `most` rows, or `most_masked` where the mask hides something. If another task owns some of the
     rectangles, each run of queries begins a new block. Runs of at most `small` rows may still share one; see
     `worth_one_piece`. Under a block-sparse mask, blocks also end where those of the mask do, if they then have at least
-    `least` rows; see `Mask.query_step`.
+    `least` rows; see `Mask.query_step`. All other cuts leave multiples of `lanes` rows, which fill whole vectors.
     """
     heights = list(map(len, region.queries))
     if not region.foreign:
@@ -47,9 +49,18 @@ def row_blocks(region: Region, most: int, most_masked: int, small: int = SMALL_R
     for run in (range(starts[first], starts[stop]) for first, stop in pairwise(cuts)):
         is_run_masked = is_masked and region.hides_from(run)
         for part in _steps(region, starts, run, least) if is_run_masked else [run]:
-            cuts_of_part = even_cuts(len(part), most_masked if is_run_masked else most)
-            blocks += [part[cut.start : cut.stop] for cut in cuts_of_part]
+            blocks += _in_vectors(part, most_masked if is_run_masked else most, lanes)
     return blocks
+
+
+def _in_vectors(rows: range, most: int, lanes: int) -> list[range]:
+    """Cut rows evenly into blocks of at most `most`. Only the last one has no multiple of `lanes`, if these fit.
+
+    >>> list(map(len, _in_vectors(range(287), 64, 1))), list(map(len, _in_vectors(range(287), 64, 16)))
+    ([57, 57, 58, 57, 58], [48, 64, 48, 64, 63])
+    """
+    step = lanes if lanes <= most < len(rows) else 1
+    return [rows[cut.start * step : cut.stop * step] for cut in even_cuts(-(-len(rows) // step), most // step)]
 
 
 def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> list[range]:

@@ -21,7 +21,7 @@ from cqs.kernels.numba_tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import LEAST_SPLIT_LANES, MOST_ITEMS, NumbaBlock, numba_block
+from cqs.schedule.scratch import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, NumbaBlock, numba_block
 from cqs.types import Booleans, Integers
 
 __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]
@@ -91,7 +91,7 @@ class CallCut:
     def blocks(self) -> list[range]:
         """The blocks that the rows are cut into."""
         region, small = self._without_hidden_keys[0], _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
-        return row_blocks(region, self.block.rows, self.block.rows, small, least_rows(region))
+        return row_blocks(region, self.block.rows, self.block.rows, small, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def heads(self) -> Integers:

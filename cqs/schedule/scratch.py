@@ -16,6 +16,7 @@ __all__ = [
     "LEAST_STEP",
     "LEAST_UNITS",
     "LINE_BYTES",
+    "LONGEST_VECTOR",
     "MERGE_BLOCK",
     "MOST_ITEMS",
     "MOST_NUMBA_KEYS",
@@ -46,7 +47,7 @@ BACKWARD_LANES = 256  # queries that the compiled backward pass computes togethe
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
 _BACKWARD_BUFFERS = 13  # those of `room_sizes`, and the sums of keys and of values
 LINE_BYTES = 64  # of a cache line
-_LONGEST_VECTOR = 16  # numbers
+LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
 _MANY_HEADS = 4  # key heads
@@ -109,10 +110,10 @@ def numba_block(call: CallShape, block_bytes: int) -> NumbaBlock:
     lanes, table_bytes = _most_lanes(call, block_bytes), _table_bytes(call, block_bytes)
     rows, keys = min(lanes, call.n_queries), min(lanes, MOST_NUMBA_KEYS, call.n_keys)
     if _is_evaluated_for_all(call):  # all that a block sees fits in a table, if possible
-        rows = min(rows, max(table_bytes // max(call.n_keys, 1) // _LONGEST_VECTOR * _LONGEST_VECTOR, PANEL))
+        rows = min(rows, max(table_bytes // max(call.n_keys, 1) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     if call.is_shared:  # leave work for every thread
         share = call.n_heads * call.n_queries // _LEAST_ITEMS
-        rows = min(rows, max(share // _LONGEST_VECTOR * _LONGEST_VECTOR, PANEL))
+        rows = min(rows, max(share // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     return NumbaBlock(rows, min(lanes, rows * call.shared), keys, table_bytes)
 
 
@@ -126,7 +127,7 @@ def _table_bytes(call: CallShape, block_bytes: int) -> int:
 
 
 def _most_lanes(call: CallShape, block_bytes: int) -> int:
-    return max(min(_MOST_ROWS, block_bytes // (8 * call.widest_bytes)), _LONGEST_VECTOR)
+    return max(min(_MOST_ROWS, block_bytes // (8 * call.widest_bytes)), LONGEST_VECTOR)
 
 
 def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> int:
@@ -141,9 +142,9 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
     itemsize : int
         Bytes of a number: 4 or 8.
     """
-    wide = sum(-(-n // _LONGEST_VECTOR) * _LONGEST_VECTOR for n in (width, value_width))
+    wide = sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in (width, value_width))
     tiles, lanes = 3 * TILE_KEYS * PANEL, 2 * BACKWARD_LANES + 3 * PANEL
-    of_changes = PANEL * (1 + TILE_KEYS) + _LONGEST_VECTOR**2
+    of_changes = PANEL * (1 + TILE_KEYS) + LONGEST_VECTOR**2
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
     return itemsize * ((4 * BACKWARD_LANES + MOST_NUMBA_KEYS + n_keys) * wide + tiles + lanes + of_changes) + gaps
 
@@ -280,7 +281,7 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     keys = min(most_lanes, MOST_NUMBA_KEYS, call.n_keys)
     room = lanes * (width + 2 * value_width + 3) + PANEL * (2 * max(width, value_width) + 2 * TILE_KEYS + 5)
     room += sum(max(keys * n, min(keys, TILE_KEYS) * (n + LINE_BYTES // a)) for n in (width, value_width))  # copies
-    room += _LONGEST_VECTOR**2 + 12 * _LONGEST_VECTOR
+    room += LONGEST_VECTOR**2 + 12 * LONGEST_VECTOR
     if most_lanes >= LEAST_SPLIT_LANES and a == 4:  # 16-bit pieces, in case the processor has AMX
         room += lanes * width // 2 + 3 * (keys + TILE_WIDTH) // 2 * (width + value_width)
         room += PANEL * (5 * TILE_KEYS + value_width + 3)
