@@ -176,7 +176,7 @@ def test_what_nobody_sees_reaches_nothing(qkv: Arrays) -> None:
 
 
 @pytest.mark.thinned(3)
-@pytest.mark.parametrize("cuts", [{"_MOST_WORK": 1 << 16}, {"_MOST_WORK": 1 << 20, "_MOST_SUMMED": 64}], ids=str)
+@pytest.mark.parametrize("cuts", [{"MOST_WORK": 1 << 16}, {"MOST_WORK": 1 << 20, "MOST_SUMMED": 64}], ids=str)
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_wherever_work_is_cut(
     qkv: Arrays, shape: tuple[int, ...], cuts: dict[str, int], monkeypatch: pytest.MonkeyPatch

@@ -7,7 +7,7 @@ import pytest
 
 import cqs
 from cqs.kernels import Region
-from cqs.kernels.numba_keys import without_hidden_keys
+from cqs.kernels.numba_masks import without_hidden_keys
 from cqs.kernels.numba_modules import compiled
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
 from cqs.schedule.scratch import PANEL, TILE_KEYS

@@ -95,9 +95,9 @@ def test_masks_and_changes_of_scores_together(mask: Mask, scores: dict[str, Any]
 
 CUTS: list[dict[str, int]] = [
     {"BACKWARD_LANES": 16, "MOST_NUMBA_KEYS": 33},
-    {"BACKWARD_LANES": 64, "_MOST_SUMMED": 100},
-    {"_MOST_WORK": 1 << 16},  # blocks take their keys in several steps
-    {"_MOST_WORK": 1 << 20, "_MOST_SUMMED": 64},
+    {"BACKWARD_LANES": 64, "MOST_SUMMED": 100},
+    {"MOST_WORK": 1 << 16},  # blocks take their keys in several steps
+    {"MOST_WORK": 1 << 20, "MOST_SUMMED": 64},
 ]
 
 
@@ -277,7 +277,7 @@ def test_the_slope_of_a_soft_cap_has_digits_where_scores_are_far_above_it(loops:
 def test_threads_look_often_whether_they_are_to_stop(n_heads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     looks = []
     monkeypatch.setattr(numba, "raise_if_stopped", lambda: looks.append(1))
-    monkeypatch.setattr(numba, "_MOST_WORK", 1 << 25)
+    monkeypatch.setattr(numba, "MOST_WORK", 1 << 25)
     check(drawn(n_heads, 1, 300, 300, 16, 16), {"workers": 1, "strategy": "tiles"})
     assert len(looks) >= n_heads * 300 * 300 * (5 * 16 + 50) / (1 << 25)
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head, numba
-from cqs.masks import Causal, Dense, Documents, KeyLengths, PrefixLM, Sinks, SlidingWindow
+from cqs.masks import Blocks, Causal, Dense, Documents, KeyLengths, Predicate, PrefixLM, Random, Sinks, SlidingWindow
 from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact
 
@@ -26,6 +26,16 @@ MASKS = {
     "documents": lambda B, T, S: Documents(
         [[T // 2, T // 3] if b % 2 else [T] for b in range(B)], [[S // 2, S // 3] if b % 2 else [S] for b in range(B)]
     ),
+    "dropout": lambda B, T, S: Random(0.9, seed=2**40 + 1),
+    "dropout of padded texts": lambda B, T, S: KeyLengths(RNG.integers(0, S + 1, B)) & ~Random(0.7) & Causal(),
+    "dropout of some keys": lambda B, T, S: Random(0.5) & Dense(RNG.random((1, S)) < 0.7),
+    "two random masks": lambda B, T, S: Random(0.5) & Random(0.5, seed=1),
+    "a gap": lambda B, T, S: KeyLengths(RNG.integers(0, S + 1, B)) | SlidingWindow(3),
+    "arrays of entries": lambda B, T, S: Dense(np.tri(T, S, dtype=bool) & (RNG.random((B, 1, 1, S)) < 0.8)),
+    "arrays of heads": lambda B, T, S: Dense(RNG.random((4, T, S)) < 0.5),
+    "arrays of both": lambda B, T, S: Dense(RNG.random((B, 4, T, S)) < RNG.choice([0, 0.02, 0.5, 1], (B, 4, 1, 1))),
+    "blocks of heads": lambda B, T, S: Blocks(RNG.random((B, 4, -(-T // 16), -(-S // 16))) < 0.5, 16),
+    "a function": lambda B, T, S: Predicate(lambda b, h, q_idx, k_idx: (q_idx + k_idx + h) % (b + 2) > 0),
 }
 
 
@@ -67,7 +77,7 @@ def test_entries_are_computed_together(
 def test_they_are_as_separate_calls(data: st.DataObject, kind: str, threads: int) -> None:
     B, T, S = (data.draw(st.integers(1, most)) for most in (9, 80, 80))
     q, k, v = inputs(B, 4, 2, T, S, data.draw(st.sampled_from(["float32", "float16"])))
-    region = Region.whole(T, S, MASKS[kind](B, T, S))
+    region = Region.whole(T, S, MASKS[kind](B, T, S).bind((B,), 4, T, S))
     chunks, how = [KeyChunk(k, v)], {"scale": 0.3, "threads": threads, "region": region}
     found = attend_per_head(KERNELS["numba"].attend, q, chunks, **how)
     expected = attend_per_head(KERNELS["reference"].attend, q, chunks, **how)
@@ -88,7 +98,7 @@ BIASES = {
 
 
 @pytest.mark.parametrize("bias", BIASES)
-@pytest.mark.parametrize("kind", [None, "caches", "lengths of both"])
+@pytest.mark.parametrize("kind", [None, "caches", "lengths of both", "dropout", "arrays of both"])
 @pytest.mark.parametrize("options", [{}, {"workers": 3}, {"memory": "2 MiB", "softcap": 5.0}], ids=str)
 def test_heads_with_biases_of_their_own_are_computed_together(
     bias: str, kind: str | None, options: dict[str, Any], calls: list[Any]
@@ -127,11 +137,11 @@ def test_there_may_be_no_entries_and_no_queries(B: int, T: int) -> None:
 
 
 def test_what_cannot_share_a_call_is_computed_one_by_one(calls: list[Any]) -> None:
-    q, k, v = inputs(3, 2, 2, 50, 50)
-    union = KeyLengths([10, 20, 30]) | SlidingWindow(3)  # with a gap between them
+    q, k, v = inputs(3, 2, 2, 520, 520)
+    union = KeyLengths([10, 20, 30]) | SlidingWindow(3)  # with a gap between them, and too large to evaluate
     for options in ({"mask": union}, {"mask": KeyLengths([10, 20, 30]), "scale": 0.0}):
         assert_exact(cqs.attention(q, k, v, **options), q, k, v, **options)
-    array = RNG.random((3, 1, 50, 50)) < 0.5
+    array = RNG.random((3, 1, 520, 520)) < 0.5
     assert_exact(cqs.attention(q, k, v, mask=array), q, k, v, mask=array)
     assert [found for found in calls if found is not None] == []
 

@@ -104,3 +104,16 @@ def test_what_is_no_probability_is_refused(probability: object) -> None:
 def test_what_is_no_seed_is_refused(seed: object) -> None:
     with pytest.raises(OptionError, match="`seed` must be a whole number of at least 0, got "):
         Random(0.5, seed)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("mask", [Random(0.3, seed=2**70 + 5), ~Random(0.9), Random(0), Random(1), ~Random(1)], ids=str)
+@pytest.mark.parametrize("workers", [1, 7])
+def test_the_compiled_kernel_draws_the_same_pairs(mask: Random, dtype: str, workers: int) -> None:
+    """With equal scores, and the identity as values, the output shows which keys a query sees."""
+    pytest.importorskip("numba")
+    x, v = np.zeros((2, 4, 130, 8), dtype), np.broadcast_to(np.eye(130, dtype=dtype), (2, 2, 130, 130))
+    out = cqs.attention(x, x[:, :2], v, mask=mask, workers=workers, kernel="numba")
+    bound = mask.bind((2,), 4, 130, 130)
+    for head in np.ndindex(2, 4):
+        np.testing.assert_array_equal(out[head] > 0, bound.at(head).block(range(130), range(130)))

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import accumulate
 from math import prod
 from typing import Any, Generic, TypeVar
 
@@ -92,6 +93,13 @@ class Workspace:
             self._buffers.pop(key, None)  # free the old buffer before allocating the larger one
             self._buffers[key] = _aligned(max(size, most), dtype)
         return self._buffers[key][:size].reshape(shape)
+
+    def buffers(self, name: str, sizes: Sequence[int], dtype: np.dtype[Any]) -> list[npt.NDArray[Any]]:
+        """Return parts of the buffer `name` with these numbers of elements. Each begins at a cache line."""
+        line = LINE_BYTES // dtype.itemsize
+        starts = list(accumulate((-(-size // line) * line for size in sizes), initial=0))
+        whole = self.buffer(name, (starts[-1],), dtype)
+        return [whole[start : start + size] for start, size in zip(starts, sizes, strict=False)]
 
     def clear(self) -> None:
         """Free all buffers."""

@@ -9,6 +9,7 @@ from typing import Self
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.schedule import Bundle, HeadBlock
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.scratch import MOST_HEAD_SUMS
 from cqs.scores import Relative, numbers_of
 from cqs.types import Array
 
@@ -86,11 +87,12 @@ class BiasShape:
         return n_biases * self._most_of_head(strips, rows, columns)
 
     def most_beside(self, call: CallShape, strips: int, rows: int, columns: int) -> int:
-        """Bound the numbers that a thread buffers: those of one head, if heads share the bias, and of one row."""
+        """Bound the numbers that a thread buffers: those of one row, and of a head that is short or shares its bias."""
         *batch, n_heads = self.lead
         is_shared = prod(batch) < call.batch or n_heads < call.kv_heads * call.shared
         of_row = self.columns if self.is_relative else columns
-        return self._most_of_head(strips, rows, columns) * is_shared + of_row * (self.rows == 1 or rows == 1)
+        of_head = self._most_of_head(strips, rows, columns)
+        return (of_head if is_shared else min(of_head, MOST_HEAD_SUMS)) + of_row * (self.rows == 1 or rows == 1)
 
     def _most_of_head(self, strips: int, rows: int, columns: int) -> int:
         if self.is_relative:

@@ -1,9 +1,6 @@
 """Gradients for all heads of a call: array code that works head by head, on threads that share the key heads."""
 
-from collections.abc import Callable, Sequence
-from functools import partial
-from itertools import product
-from math import prod
+from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
@@ -16,7 +13,7 @@ from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array
 
-__all__ = ["Differentiate", "differentiate_heads", "differentiate_per_head", "rows_of_head"]
+__all__ = ["Differentiate", "differentiate_heads", "rows_of_head"]
 
 
 class Differentiate(Protocol):
@@ -96,91 +93,3 @@ def differentiate_heads(
 def rows_of_head(rows: QueryRows, index: tuple[int | slice, ...]) -> QueryRows:
     """Return the rows of one head, given its index into `(*B, H)`."""
     return QueryRows(*(x[(*index, ...)] for x in rows))
-
-
-def differentiate_per_head(
-    kernel: Differentiate,
-    rows: QueryRows,
-    chunks: Sequence[KeyChunk],
-    gradients: Sequence[KeyChunk],
-    *,
-    scale: float,
-    region: Region,
-    threads: int = 1,
-    block_bytes: int = BLOCK_BYTES,
-    first: tuple[tuple[int, ...], int] = ((), 0),
-    bias_sums: Array | None = None,
-) -> Array:
-    """Call `kernel` once if possible, else once per batch entry or head, with its own mask and scores.
-
-    One call is enough if all heads share mask and scores, and no gradient of a bias is requested. `first` is the batch
-    entry and head, within the problem, of the first head of `rows`.
-
-    The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
-    that add to the same part of it are computed by one thread, so that the order of additions is fixed.
-    """
-    (entry, first_head), (*batch, H, _, _) = first, rows.q.shape
-    if region.is_shared and bias_sums is None:
-        region = region.at((0,) * (len(entry) + len(batch) + 1))
-        return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
-    if prod(region.lead[-1:]) == 1 and bias_sums is None:
-        regions = {b: region.at((*entry, *b, first_head)) for b in np.ndindex(*batch)}
-        entry_kernel = partial(kernel, scale=scale, block_bytes=block_bytes)
-        return _differentiate_entries(entry_kernel, rows, chunks, gradients, regions, threads)
-    G = chunks[0].k.shape[-3]
-    xp = namespace_of(q=rows.q)
-    dq = xp.empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
-    differs = [n > 1 for n in ((*batch, H) if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
-    is_alone = all(is_own or n == 1 for is_own, n in zip(differs, (*batch, H), strict=True))
-
-    def work(item: tuple[int, ...], space: Workspace) -> None:
-        axes = zip(item, (*batch, G), differs, strict=True)
-        with plain_arithmetic():  # a setting of each thread
-            for *b, g in product(*([i] if is_own else range(n) for i, n, is_own in axes)):
-                add_group(tuple(b), g)
-
-    def add_group(b: tuple[int, ...], g: int) -> None:
-        head_chunks, head_gradients = (
-            [KeyChunk(*(x[(*b, slice(g, g + 1), ...)] for x in c)) for c in some] for some in (chunks, gradients)
-        )
-        for h in range(g * (H // G), (g + 1) * (H // G)):
-            head: tuple[int | slice, ...] = (*b, slice(h, h + 1))
-            of_bias = tuple(i if is_own else 0 for i, is_own in zip((*b, h), differs, strict=True))
-            sums = None if bias_sums is None else bias_sums[(*of_bias, ...)]
-            # kept apart from other heads: if results are not finite, their rows are reset and computed again
-            head_sums = sums if is_alone or sums is None else xp.zeros_like(sums)
-            dq[(*head, ...)] = kernel(
-                rows_of_head(rows, head), head_chunks, head_gradients, scale=scale, block_bytes=block_bytes,
-                region=region.at((*entry, *b, first_head + h)), bias_sums=head_sums,
-            )  # fmt: skip
-            if sums is not None and head_sums is not sums:
-                sums[...] += head_sums
-
-    with compute_threads() as shared:
-        items = np.ndindex(*(n if is_own else 1 for n, is_own in zip((*batch, G), differs, strict=True)))
-        shared.share(list(items), work, threads)
-    return dq
-
-
-def _differentiate_entries(
-    kernel: Callable[..., Array],
-    rows: QueryRows,
-    chunks: Sequence[KeyChunk],
-    gradients: Sequence[KeyChunk],
-    regions: dict[tuple[int, ...], Region],
-    threads: int,
-) -> Array:
-    """Call `kernel` once for each batch entry: with one thread each, and the last few with all threads."""
-    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
-
-    def add(b: tuple[int, ...], threads: int = 1) -> None:
-        of_keys = ([KeyChunk(c.k[(*b, ...)], c.v[(*b, ...)]) for c in some] for some in (chunks, gradients))
-        dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=regions[b], threads=threads)
-
-    entries = list(regions)
-    n_alone = len(entries) - len(entries) % threads if threads > 1 else 0
-    with compute_threads() as shared:
-        shared.share(entries[:n_alone], lambda b, _: add(b), threads)
-    for b in entries[n_alone:]:
-        add(b, threads)
-    return dq

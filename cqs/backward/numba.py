@@ -23,9 +23,9 @@ from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import row_blocks
 from cqs.kernels.numba import can_scale, factors
-from cqs.kernels.numba_keys import without_hidden_keys
+from cqs.kernels.numba_heads import Variation
 from cqs.kernels.numba_modules import compiled
-from cqs.kernels.numba_scores import Change, change_of, is_compiled, no_change
+from cqs.kernels.numba_scores import Changes, is_compiled
 from cqs.kernels.numba_seen import BlockTables
 from cqs.kernels.numba_steps import least_rows
 from cqs.kernels.numba_tables import KINDS, Tables, heads_together, places, places_of_keys
@@ -36,12 +36,14 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
 
-__all__ = ["differentiate_compiled"]
+__all__ = [
+    "MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "Part", "differentiate_compiled", "is_computed", "items_of",
+]  # fmt: skip
 
-_MOST_SUMMED = 4096  # queries per partial sum: short sums, and short sums of those, are more accurate
-_MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
+MOST_SUMMED = 4096  # queries per partial sum: short sums, and short sums of those, are more accurate
+MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
-_UNITS_A_THREAD = 4  # units of work that are enough for a thread
+UNITS_A_THREAD = 4  # units of work that are enough for a thread
 _WEIGHING = 50  # cost of turning a product into a score gradient, in multiplications
 _SMALL_ROWS = 16  # strips of at most this many rows may share a block
 
@@ -64,17 +66,29 @@ def differentiate_compiled(
     holds the gradients of the keys of one head and about 2 MiB. With fewer than four key heads, there are also the sums
     of up to three more shares.
     """
-    dtype, is_empty = DTYPES[dtype_name(rows.q)].accumulator, 0 in (*rows.q.shape, *rows.dout.shape)
-    is_computed = not is_empty and can_scale(scale, dtype) and is_compiled(region)
-    if not is_computed or compiled("backward", dtype) is None:
+    if not is_computed(rows, scale, region):
         return differentiate_heads(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
         )  # fmt: skip
-    return _Call(rows, chunks, gradients, scale, region, block_bytes, bias_sums).computed(threads)
+    variation = Variation(region, (), rows.q.shape[-3])
+    return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
 
 
-class _Part(NamedTuple):
+def is_computed(rows: QueryRows, scale: float, region: Region) -> bool:
+    """Return whether the compiled loops support a call, given the region of one head."""
+    dtype, is_empty = DTYPES[dtype_name(rows.q)].accumulator, 0 in (*rows.q.shape, *rows.dout.shape)
+    return not is_empty and can_scale(scale, dtype) and is_compiled(region) and compiled("backward", dtype) is not None
+
+
+def items_of(heads: Integers, n_blocks: int) -> Integers:
+    """Return items of the loops, `(n, 7)`, for heads `(n, 4)` that each compute the first blocks of a table."""
+    items = np.zeros((len(heads), 7), np.int64)
+    items[:, :4], items[:, 5] = heads, n_blocks
+    return items
+
+
+class Part(NamedTuple):
     """Blocks of rows to compute, for some heads."""
 
     heads: Integers  # `(n, 4)`: batch entry, key head, first query head, number of query heads
@@ -83,21 +97,21 @@ class _Part(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class _Call:
+class Call:
     """The arguments of one call."""
 
     rows: QueryRows
     chunks: Sequence[KeyChunk]
     gradients: Sequence[KeyChunk]
     scale: float
-    region: Region
+    variation: Variation
     block_bytes: int
     bias_sums: Array | None
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
         n_threads = self.shape.worth(threads)
-        _ = self.dq, self.places, self.arrays, self.lse_and_delta, self.change, self.tables  # before threads use them
+        self.prepare()
         with compute_threads() as pool:
             pool.share(self.shares(n_threads), self.run, n_threads)
         for share in self.targets[1:]:
@@ -105,6 +119,10 @@ class _Call:
                 for sums, added in zip(target, part, strict=True):
                     sums += added
         return self.dq
+
+    def prepare(self) -> None:
+        """Make what all threads use, before they do."""
+        _ = self.dq, self.places, self.arrays, self.lse_and_delta, self.changes, self.tables
 
     @property
     def dtype(self) -> str:
@@ -123,7 +141,7 @@ class _Call:
         G, E = self.chunks[0].v.shape[-3], self.chunks[0].v.shape[-1]
         return CallShape(
             batch=prod(batch), kv_heads=G, shared=H // G, n_queries=T, n_keys=self.starts[-1], width=D, value_width=E,
-            itemsize=DTYPES[self.dtype].itemsize, is_gathered=True, is_masked=self.region.is_masked,
+            itemsize=DTYPES[self.dtype].itemsize, is_gathered=True, is_masked=self.variation.region.is_masked,
         )  # fmt: skip
 
     @lazy_property
@@ -134,13 +152,8 @@ class _Call:
     @lazy_property
     def blocks(self) -> list[range]:
         """Blocks that the rows are cut into."""
-        region = self.without_hidden_keys[0]
+        region = self.variation.common
         return row_blocks(region, BACKWARD_LANES, BACKWARD_LANES, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
-
-    @lazy_property
-    def without_hidden_keys(self) -> tuple[Region, Booleans]:
-        """The region without keys that are hidden from all rows, and which keys these are."""
-        return without_hidden_keys(self.region)
 
     @property
     def n_shares(self) -> int:
@@ -157,29 +170,35 @@ class _Call:
     @lazy_property
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(key heads of all entries, n, 4)`."""
-        return heads_together(self.shape, BACKWARD_LANES // max(map(len, self.blocks)))
+        is_alike = self.variation.are_alike and self.bias_sums is None
+        return heads_together(self.shape, BACKWARD_LANES // max(map(len, self.blocks)) if is_alike else 1)
 
-    def shares(self, n_threads: int) -> list[list[_Part]]:
+    def shares(self, n_threads: int) -> list[list[Part]]:
         """Units of work for the threads: lists of parts that are computed one after the other."""
         if not self.shape.is_shared:
             heads = self.heads.reshape(-1, 4)
-            return [[_Part(heads, blocks, 0) for blocks in self._summed(self.blocks, heads)]]
+            return [[Part(heads, blocks, 0) for blocks in self._summed(self.blocks, heads)]]
         n = self._heads_together(n_threads)
         return [
-            [_Part(heads, blocks, share) for blocks in self._summed(self.blocks[share :: self.n_shares], heads)]
+            [Part(heads, blocks, share) for blocks in self._summed(self.blocks[share :: self.n_shares], heads)]
             for share in range(self.n_shares)
             for heads in (self.heads[first : first + n].reshape(-1, 4) for first in range(0, len(self.heads), n))
         ]
 
     def _heads_together(self, n_threads: int) -> int:
         """Return the number of key heads in a unit of work. The result does not depend on it."""
-        work = self.shape.shared * self.shape.n_queries * self._work_of_a_key // BACKWARD_LANES * self.shape.n_keys
-        return max(min(_LEAST_WORK // max(work, 1), len(self.heads) // (_UNITS_A_THREAD * n_threads)), 1)
+        return max(min(_LEAST_WORK // self.work_of_a_key_head, len(self.heads) // (UNITS_A_THREAD * n_threads)), 1)
+
+    @property
+    def work_of_a_key_head(self) -> int:
+        """Multiplications for all queries that share a key head; at least 1."""
+        shape = self.shape
+        return max(shape.shared * shape.n_queries * self._work_of_a_key // BACKWARD_LANES * shape.n_keys, 1)
 
     def _summed(self, blocks: Sequence[range], heads: Integers) -> Iterator[list[range]]:
         """Yield groups of blocks whose sums are accumulated together."""
         together: list[range] = []
-        most = _MOST_SUMMED // int(heads[:, 3].max())
+        most = MOST_SUMMED // int(heads[:, 3].max())
         for rows in blocks:
             if together and sum(map(len, together)) + len(rows) > most:
                 yield together
@@ -191,8 +210,8 @@ class _Call:
     def tables(self) -> BlockTables:
         """Tables of the keys that each block sees."""
         sizes = [chunk.k.shape[-2] for chunk in self.chunks]
-        region, _ = self.without_hidden_keys
-        return BlockTables(region, sizes, max(_MOST_WORK // self._work_of_a_key, 1), self.block_bytes // 8)
+        most_keys = max(MOST_WORK // self._work_of_a_key, 1)
+        return BlockTables(self.variation.tabled, sizes, most_keys, self.block_bytes // 8)
 
     @property
     def _work_of_a_key(self) -> int:
@@ -218,15 +237,17 @@ class _Call:
         return lse, delta
 
     @lazy_property
-    def change(self) -> tuple[np.floating, np.floating, Change, Integers]:
-        """Factor of queries, factor of scores, further changes of scores, and token numbers of the rows."""
-        (of_queries, _), scores = factors(self.scale, self.dtype), self.region.scores
-        of_scores = type(of_queries)(abs(self.scale / float(of_queries)))
-        if scores is None:
-            return of_queries, of_scores, no_change(self.dtype), np.empty(0, np.int64)
-        return of_queries, of_scores, change_of(scores, of_scores), self.region.query_tokens
+    def factors(self) -> tuple[np.floating, np.floating, np.floating]:
+        """Factors of queries, then of scores, and of the gradients of queries and keys."""
+        of_queries, _ = factors(self.scale, self.dtype)
+        return of_queries, type(of_queries)(abs(self.scale / float(of_queries))), type(of_queries)(self.scale)
 
-    def run(self, share: list[_Part], work: Workspace) -> None:
+    @lazy_property
+    def changes(self) -> Changes:
+        """How scores are changed."""
+        return self.variation.changes(self.factors[1])
+
+    def run(self, share: list[Part], work: Workspace) -> None:
         """Compute the parts of a share in the buffers of one thread."""
         for part in share:
             table = self._only_table(part)
@@ -242,7 +263,7 @@ class _Call:
         """Holds the last answer of `_only_table`, which the parts of other heads ask for again."""
         return {}
 
-    def _only_table(self, part: _Part) -> Tables | None:
+    def _only_table(self, part: Part) -> Tables | None:
         """Return the table of a part, or None if it needs several. Threads share tables, and only read them."""
         key = len(part.heads), *part.blocks
         with suppress(KeyError):
@@ -255,39 +276,53 @@ class _Call:
 
     def _steps(self, blocks: Sequence[range], n_items: int) -> Iterator[Tables]:
         """Yield the tables of some blocks, each limited to the work between two checks for `n_items` items."""
-        most = max(_MOST_WORK // (self._work_of_a_key * self.starts[-1] * n_items), 1)
+        most = max(MOST_WORK // (self._work_of_a_key * self.starts[-1] * n_items), 1)
         for first in range(0, len(blocks), most):
             for table in self.tables.of(blocks[first : first + most]):
                 yield from self.tables.steps(table) if isinstance(table, range) else [table]
 
-    def _run_steps(self, part: _Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> None:
+    def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> None:
         """Compute some heads of a part, step by step."""
-        loops, is_fit, is_first = compiled("backward", self.dtype), np.ones(len(heads), bool), True
-        assert loops is not None  # `differentiate_compiled` has checked
-        (query_factor, factor, change, tokens), shape = self.change, self.shape
-        sizes = loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width)
-        room = tuple(work.buffer(f"backward {n}", (size,), self.dq.dtype) for n, size in enumerate(sizes))
-        sums = tuple(
-            work.buffer(f"backward {name}", (self.starts[-1] * loops.padded(width),), self.dq.dtype)
-            for name, width in (("dk", shape.width), ("dv", shape.value_width))
-        )
-        bias_sums = self._bias_sums(work)
-        of_bias = (0, 0, 0) if bias_sums is None else _place_of(bias_sums, self.region.scores)
-        _, hidden_keys = self.without_hidden_keys
-        for step, is_last in _with_last(steps):
-            raise_if_stopped()
-            loops.differentiate(
-                *self.arrays, self.places[part.share], np.array(self.starts), *self.lse_and_delta, query_factor, factor,
-                type(factor)(self.scale), heads, step.blocks, step.pieces, step.bounds, step.hidden, hidden_keys,
-                tuple(change), tokens, room, sums, MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
-                (step.begins, step.ends, is_first, is_last), is_fit, of_bias,
-            )  # fmt: skip
-            is_first = False
+        is_fit, bias_sums = np.ones(len(heads), bool), self._bias_sums(work)
+        for n, (step, is_last) in enumerate(_with_last(steps)):
+            is_fit &= self.loop(items_of(heads, len(step.blocks)), step, work, bias_sums, part.share, (n == 0, is_last))
         if self.bias_sums is not None and bias_sums is not None:
             assert len(heads) == 1
             self._keep_bias_sums(part, bias_sums, bool(is_fit[0]))
         for unfit in heads[~is_fit].tolist():
-            self._differentiate_carefully(part, unfit, work)
+            self.differentiate_carefully(part, unfit, work, self.bias_sums)
+
+    def loop(
+        self,
+        items: Integers,
+        table: Tables,
+        work: Workspace,
+        bias_sums: Array | None,
+        share: int = 0,
+        when: tuple[bool, bool] = (True, True),
+    ) -> Booleans:
+        """Run `cqs.kernels.compiled.backward.differentiate`, and return which items have finite gradients.
+
+        `when` says whether the table has the first blocks of the items, and the last. If the items have parts of the
+        gradient of a bias, `bias_sums` is a buffer for one of them.
+        """
+        raise_if_stopped()
+        loops, is_fit, shape = compiled("backward", self.dtype), np.ones(len(items), bool), self.shape
+        assert loops is not None  # `is_computed` has checked
+        sizes = [
+            *loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width),
+            *(shape.n_keys * loops.padded(width) for width in (shape.width, shape.value_width)),
+        ]
+        *room, dk, dv = work.buffers("backward", sizes, self.dq.dtype)
+        of_bias = (0, 0, 0) if bias_sums is None else _place_of(bias_sums, self.variation.region.scores)
+        loops.differentiate(
+            *self.arrays, self.places[share], np.array(self.starts), *self.lse_and_delta, *self.factors, items,
+            table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
+            tuple(room), (dk, dv), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
+            (table.begins, table.ends, *when), is_fit, of_bias,
+            bias_sums.reshape(-1) if bias_sums is not None and items[0, 6] else dk[:0],
+        )  # fmt: skip
+        return is_fit
 
     def _bias_sums(self, work: Workspace) -> Array | None:
         """Return where a part adds up score gradients: in its own rows, or in a buffer if all rows share one."""
@@ -298,7 +333,7 @@ class _Call:
         buffer.fill(0)
         return buffer
 
-    def _keep_bias_sums(self, part: _Part, sums: Array, is_fit: bool) -> None:
+    def _keep_bias_sums(self, part: Part, sums: Array, is_fit: bool) -> None:
         """Add the score gradients of a part to the total, or discard them if array code will compute the part."""
         assert self.bias_sums is not None
         if sums is not self.bias_sums:
@@ -307,7 +342,7 @@ class _Call:
             for rows in part.blocks:
                 sums[rows.start : rows.stop, :] = 0
 
-    def _differentiate_carefully(self, part: _Part, heads: list[int], work: Workspace) -> None:
+    def differentiate_carefully(self, part: Part, heads: list[int], work: Workspace, bias_sums: Array | None) -> None:
         """Compute some heads of a part by array code, which leaves hidden pairs out instead of giving them weight 0."""
         entry, kv_head, first, n_heads = heads
         batch = tuple(map(int, np.unravel_index(entry, self.dq.shape[:-3]))) if self.dq.ndim > 3 else ()
@@ -318,9 +353,9 @@ class _Call:
         for head in range(first, first + n_heads):
             with plain_arithmetic():
                 dq = differentiate(
-                    rows_of_head(self.rows, (*batch, head)), chunks, target, scale=self.scale, region=self.region,
-                    dtype=self.dq.dtype, blocks=part.blocks, block_bytes=self.block_bytes, space=work,
-                    bias_sums=self.bias_sums,
+                    rows_of_head(self.rows, (*batch, head)), chunks, target, scale=self.scale,
+                    region=self.variation.at(entry, head), dtype=self.dq.dtype, blocks=part.blocks,
+                    block_bytes=self.block_bytes, space=work, bias_sums=bias_sums,
                 )  # fmt: skip
             for rows in part.blocks:
                 block = slice(rows.start, rows.stop)

@@ -6,8 +6,9 @@ from itertools import accumulate, pairwise
 
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
-from cqs.backward.heads import Differentiate, differentiate_per_head
+from cqs.backward.heads import Differentiate
 from cqs.backward.kernel import QueryRows
+from cqs.backward.per_head import differentiate_per_head
 from cqs.backward.source import GradientSource
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed

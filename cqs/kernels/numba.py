@@ -20,9 +20,10 @@ from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import KeyChunk, Request
 from cqs.kernels.numba_cut import CallCut, cut_of, last_cut_of, worth_remembering
+from cqs.kernels.numba_heads import Index
 from cqs.kernels.numba_modules import compiled, missing
 from cqs.kernels.numba_rounds import Alone, Round, Rounds, rounds_of
-from cqs.kernels.numba_scores import REALS, Change, change_of, changes_of, is_compiled, no_change
+from cqs.kernels.numba_scores import REALS, Changes, is_compiled
 from cqs.kernels.numba_tables import KINDS, places, places_of_keys
 from cqs.kernels.numpy_threads import Unit
 from cqs.kernels.region import Region
@@ -39,7 +40,7 @@ _MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; abo
 _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller ones could make them underflow
 _MOST_FACTOR = 2.0**40  # limit of the factor for scores; beyond it, products that lack digits might matter
 _NAMES = {np.dtype(real): name for name, real in REALS.items()}
-_NO_TOKENS, _NO_SLOPES = np.empty(0, np.int64), {dtype: np.empty(0, dtype) for dtype in REALS}
+_NO_STARTS = np.empty(0, np.int64)
 _FEW = 1 << 16  # numbers; merging them takes about 20 microseconds
 _PIECES = {"float32": 3, "float16": 2, "bfloat16": 1}  # 16-bit pieces that AMX needs for a number
 
@@ -80,11 +81,11 @@ def attend_entries(
     *,
     scale: float,
     region: Region,
-    entries: tuple[tuple[int, ...], ...],
+    entries: tuple[Index, ...],
     threads: int = 1,
     block_bytes: int = BLOCK_BYTES,
 ) -> Partial | None:
-    """Compute what `attend` computes, for batch entries with masks of their own, and heads with biases of their own.
+    """Compute what `attend` computes, for batch entries and heads with masks and biases of their own.
 
     `entries` are the indices into `(*B, H)` of the first head of each entry. Returns None if there is no gain over one
     call for each entry or head, or if the compiled loops do not support the call.
@@ -190,7 +191,7 @@ class _Call:
         scale: float,
         region: Region | None,
         block_bytes: int,
-        entries: tuple[tuple[int, ...], ...] = (),
+        entries: tuple[Index, ...] = (),
     ) -> Self:
         """Allocate the result."""
         kv_shape, sizes = chunks[0].v.shape, tuple([chunk.k.shape[-2] for chunk in chunks])
@@ -205,11 +206,7 @@ class _Call:
 
     def plain(self, entry: int = 0, head: int = 0) -> numpy_threads.Call:
         """Return the same call for the NumPy kernel, in smaller blocks, with mask and scores of one entry and head."""
-        cut = self.cut
-        region = cut.region
-        if cut.entries:
-            *batch, first = cut.entries[entry]
-            region = region.at((*batch, first + head))
+        cut, region = self.cut, self.cut.variation.at(entry, head)
         return numpy_threads.Call(
             self.q, self.chunks, cut.sizes, self.scale, region, self.result, careful_bytes(cut.block_bytes)
         )
@@ -221,7 +218,7 @@ class _Call:
 
     def _plain_of(self, entry: int, head: int) -> numpy_threads.Call:
         """Return `plain`, and keep it for the next blocks of the same head."""
-        place = (entry, head) if self.cut.entries else (0, 0)
+        place = (entry, head) if self.cut.variation.entries else (0, 0)
         call = self._last_plain.get(place)
         if call is None:
             self._last_plain.clear()
@@ -249,20 +246,14 @@ class _Call:
     def factors(self) -> tuple[np.floating, np.floating, float]:
         """Factors for the queries, for scores as exponents of 2, and for scores as exponents of e."""
         of_queries, of_scores = factors(self.scale, self.dtype)
-        if self.cut.region.scores is not None:  # changed scores include the scale already
+        if self.cut.variation.tabled.scores is not None:  # changed scores include the scale already
             return of_queries, REALS[self.dtype](log2(e)), 1.0
         return of_queries, of_scores, abs(self.scale / float(of_queries))
 
     @lazy_property
-    def change(self) -> tuple[Change, Integers, Floats, Integers]:
-        """How scores are changed, the bias and slope of each head if there are entries, and the rows' token numbers."""
-        region, entries = self.cut.region, self.cut.entries
-        if region.scores is None:
-            return no_change(self.dtype), _NO_TOKENS, _NO_SLOPES[self.dtype], _NO_TOKENS
-        factor = REALS[self.dtype](abs(self.scale / float(self.factors[0])))
-        if not entries:
-            return change_of(region.scores, factor), _NO_TOKENS, _NO_SLOPES[self.dtype], region.query_tokens
-        return *changes_of(region.scores, entries, self.q.shape[-3], factor), region.query_tokens
+    def changes(self) -> Changes:
+        """How scores are changed."""
+        return self.cut.variation.changes(REALS[self.dtype](abs(self.scale / float(self.factors[0]))))
 
     @lazy_property
     def arrays(self) -> tuple[Integers, Integers]:
@@ -273,7 +264,7 @@ class _Call:
     @lazy_property
     def starts(self) -> Integers:
         """Number of keys before each chunk, if some keys are hidden from all rows."""
-        return np.cumsum([0, *self.cut.sizes[:-1]]) if self.cut.hidden_keys.size else _NO_TOKENS
+        return np.cumsum([0, *self.cut.sizes[:-1]]) if self.cut.variation.hidden_keys.size else _NO_STARTS
 
     def run(self, rounds: Rounds, work: Workspace) -> None:
         """Compute items that no other thread has taken, in the buffers of one thread."""
@@ -310,13 +301,12 @@ class _Call:
         raise_if_stopped()
         loops, table, result = compiled("loops", self.dtype), round_.table, self.result
         assert loops is not None  # else `attend` would have used the NumPy kernel
-        change, biases, slopes, tokens = self.change
         (out, lse, rest), block = (result.out, result.lse, result.rest), self.cut.block
         *_, T, E = out.shape
         size = _room_size(self.dtype, block.lanes, block.keys, self.q.shape[-1], E)
         loops.attend(
             *self.arrays, *self.factors, round_.items, table.blocks, table.pieces, table.bounds,
-            table.hidden, self.cut.hidden_keys, self.starts, tuple(change), biases, slopes, tokens,
+            table.hidden, self.cut.variation.hidden_keys, self.starts, *self.changes,
             work.buffer("numba", (size,), out.dtype), block.lanes, block.keys, out.reshape(-1, T, E),
             lse.reshape(-1, T), rest.reshape(-1, T), table.begins, table.ends, round_.turn, self.cut.most_scores,
             is_left, self.cut.pieces,

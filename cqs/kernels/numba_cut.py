@@ -12,17 +12,16 @@ from math import prod
 
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import row_blocks, shape_of_call
-from cqs.kernels.numba_keys import without_hidden_keys
-from cqs.kernels.numba_rounds import Alone, Round, round_of_entries, rounds_of
+from cqs.kernels.numba_heads import Index, Variation
+from cqs.kernels.numba_rounds import Alone, Round, round_of_masks, rounds_of
 from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_spans import SPAN_BYTES, table_of_spans
 from cqs.kernels.numba_steps import least_rows
 from cqs.kernels.numba_tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, NumbaBlock, numba_block
-from cqs.types import Booleans, Integers
+from cqs.types import Integers
 
 __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]
 
@@ -44,8 +43,8 @@ class CallCut:
     ----------
     shape : CallShape
         Sizes of the call.
-    region : Region
-        Rows and columns of the call.
+    variation : Variation
+        Rows and columns of the call, and the mask and scores of each head.
     sizes : tuple of int
         Number of keys in each chunk.
     block_bytes : int
@@ -54,23 +53,19 @@ class CallCut:
         Number of 16-bit pieces that AMX needs for each number; 0 without AMX.
     most_work : int
         Multiplications that a thread does between two checks for cancellation.
-    entries : tuple of tuple of int
-        Indices of the first head of each batch entry into `(*B, H)`, if entries have masks, or heads biases, of their
-        own. See `can_share`.
     """
 
     shape: CallShape
-    region: Region
+    variation: Variation
     sizes: tuple[int, ...]
     block_bytes: int
     pieces: int
     most_work: int
-    entries: tuple[tuple[int, ...], ...] = ()
 
     @lazy_property
     def block(self) -> NumbaBlock:
         """Sizes of the blocks."""
-        is_evaluated = not self._without_hidden_keys[0].mask.has_edges
+        is_evaluated = not self.variation.tabled.mask.has_edges
         return numba_block(replace(self.shape, is_evaluated=is_evaluated), self.block_bytes)
 
     @property
@@ -79,26 +74,15 @@ class CallCut:
         return self.pieces > 0 and self.block.lanes >= LEAST_SPLIT_LANES
 
     @lazy_property
-    def _without_hidden_keys(self) -> tuple[Region, Booleans]:
-        return without_hidden_keys(self.region)
-
-    @property
-    def hidden_keys(self) -> Booleans:
-        """Which keys are hidden from all rows; empty if none are. The tables treat them as visible."""
-        return self._without_hidden_keys[1]
-
-    @lazy_property
     def blocks(self) -> list[range]:
         """The blocks that the rows are cut into."""
-        region, small = self._without_hidden_keys[0], _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
+        region, small = self.variation.common, _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
         return row_blocks(region, self.block.rows, self.block.rows, small, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(n, 4)`; see `heads_together`."""
-        scores = self.region.scores
-        is_alike = scores is None or prod(scores.lead[-1:]) == 1
-        most = self.block.lanes // max(map(len, self.blocks)) if is_alike else 1
+        most = self.block.lanes // max(map(len, self.blocks)) if self.variation.are_alike else 1
         return heads_together(self.shape, most).reshape(-1, 4)
 
     @lazy_property
@@ -110,7 +94,7 @@ class CallCut:
     def tables(self) -> BlockTables:
         """Tables of the keys that the blocks see."""
         most_keys = min(max(self.most_scores // self.block.lanes, 1), _MOST_KEYS)
-        return BlockTables(self._without_hidden_keys[0], self.sizes, most_keys, self.block.table_bytes)
+        return BlockTables(self.variation.tabled, self.sizes, most_keys, self.block.table_bytes)
 
     def rounds(self, n_threads: int) -> Iterator[Round | Alone]:
         """Yield everything that has to be computed.
@@ -140,32 +124,29 @@ class CallCut:
 
     @property
     def can_share(self) -> bool:
-        """Whether one call can compute all entries, with masks and biases of their own: their tables must be small.
+        """Whether one call can compute all heads. If they have masks of their own, their tables must be small.
 
-        Otherwise, the entries are so large that one call for each takes little longer.
+        Otherwise, the heads are so large that one call for each mask takes little longer.
         """
-        n_keys = self.shape.n_keys
-        is_whole = [len(keys) for keys in self.region.keys] == list(self.sizes) and n_keys <= self.tables.most_keys
-        return self.region.mask.has_spans and is_whole and n_keys > 0 and self._entries_together > 0
+        return not self.variation.masks or self._masks_together > 0
 
-    @property
-    def _entries_together(self) -> int:
-        """Number of batch entries that share a table."""
-        by_bytes = self.block.table_bytes // (SPAN_BYTES * len(self.sizes) * self.shape.n_queries)
-        return min(by_bytes, MOST_ITEMS * len(self.entries) // (len(self.heads) * len(self.blocks)))
+    @lazy_property
+    def _masks_together(self) -> int:
+        """Number of masks that share a table."""
+        by_items = MOST_ITEMS * len(self.variation.masks) // (len(self.heads) * len(self.blocks))
+        return min(self.variation.masks_together(self.tables, len(self.blocks)), by_items)
 
-    def _made_of_entries(self) -> Iterator[Round]:
-        """Yield rounds in which each batch entry has its own mask."""
-        most, heads = self._entries_together, self.heads.reshape(len(self.entries), -1, 4)
-        for n in range(0, len(self.entries), most):
-            entries = self.entries[n : n + most]
-            table = table_of_spans(self.region, self.sizes, self.blocks, self.tables.most_keys, entries)
-            assert table is not None, "`can_share` says that there is one"
-            yield round_of_entries(heads[n : n + most], table)
+    def _made_of_masks(self) -> Iterator[Round]:
+        """Yield rounds in which each batch entry, or each head, has its own mask."""
+        masks, most = self.variation.masks, self._masks_together
+        heads = self.heads.reshape(len(masks), -1, 4)
+        for n in range(0, len(masks), most):
+            table = self.variation.table(masks[n : n + most], self.tables, self.blocks)
+            yield round_of_masks(heads[n : n + most], table)
 
     def _made(self, n_threads: int) -> Iterator[Round | Alone]:
-        if self.entries:
-            yield from self._made_of_entries()
+        if self.variation.masks:
+            yield from self._made_of_masks()
             return
         for blocks in self._together(n_threads):
             for table in self.tables.of(blocks):
@@ -177,11 +158,11 @@ class CallCut:
     def _together(self, n_threads: int) -> list[list[range]]:
         """Return the blocks of each table; fewer if the mask is slow, so that other threads can start early."""
         most = max(MOST_ITEMS // max(len(self.heads), len(self.sizes)), 1)
-        if not self._without_hidden_keys[0].mask.has_edges:
+        if not self.variation.tabled.mask.has_edges:
             most = min(most, max(len(self.blocks) // (_TABLES_A_THREAD * n_threads), 1))
         by_table = [self.blocks[n : n + most] for n in range(0, len(self.blocks), most)]
         # start with the later queries, which usually see more
-        return by_table[::-1] if self.region.is_masked else by_table
+        return by_table[::-1] if self.shape.is_masked else by_table
 
 
 def cut_of(
@@ -193,11 +174,11 @@ def cut_of(
     block_bytes: int,
     pieces: int,
     most_work: int,
-    entries: tuple[tuple[int, ...], ...] = (),
+    entries: tuple[Index, ...] = (),
 ) -> CallCut:
     """Return the `CallCut` of queries `(*B, H, T, D)` and chunks whose values are `(*B, G, s, E)`, for any s."""
     shape = shape_of_call(q_shape, kv_shape, sizes, itemsize, region)
-    return CallCut(shape, region, sizes, block_bytes, pieces, most_work, entries)
+    return CallCut(shape, Variation(region, entries, q_shape[-3]), sizes, block_bytes, pieces, most_work)
 
 
 last_cut_of = lru_cache(maxsize=64)(cut_of)  # cached, for calls that are `worth_remembering`

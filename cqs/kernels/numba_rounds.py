@@ -12,7 +12,7 @@ from cqs.kernels.numba_tables import Tables
 from cqs.schedule.scratch import MOST_ITEMS
 from cqs.types import Integers
 
-__all__ = ["Alone", "Round", "Rounds", "round_of_entries", "rounds_of"]
+__all__ = ["Alone", "Round", "Rounds", "round_of_masks", "rounds_of"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -103,14 +103,14 @@ class Rounds:
             self._current = None
 
 
-def round_of_entries(heads: Integers, table: Tables) -> Round:
-    """Return the items of a table with blocks of several batch entries, equally many for each, one after the other.
+def round_of_masks(heads: Integers, table: Tables) -> Round:
+    """Return the items of a table with blocks of several masks, equally many for each, one after the other.
 
-    An item is one block of an entry for one of its `heads`, `(entries, n, 4)`. Those with the most work come first.
+    An item is one block of a mask for one of its `heads`, `(masks, n, 4)`. Those with the most work come first.
     """
-    n_entries, n, _ = heads.shape
-    blocks = np.arange(len(table.blocks)).reshape(n_entries, 1, -1)
-    items = np.empty((n_entries, n, blocks.shape[-1], 5), np.int64)
+    n_masks, n, _ = heads.shape
+    blocks = np.arange(len(table.blocks)).reshape(n_masks, 1, -1)
+    items = np.empty((n_masks, n, blocks.shape[-1], 5), np.int64)
     items[..., :4], items[..., 4] = heads[:, :, None], blocks
     order = np.argsort(-_work(table)[items[..., 4].ravel()], kind="stable")
     return Round(items.reshape(-1, 5)[order], table)

@@ -1,6 +1,5 @@
 """Changes of scores in the form that the compiled kernel takes: numbers, and the address of a bias."""
 
-from collections.abc import Sequence
 from functools import cache
 from math import prod
 from typing import NamedTuple
@@ -10,11 +9,12 @@ import numpy.typing as npt
 
 from cqs.kernels.numba_tables import KINDS
 from cqs.kernels.region import Region
+from cqs.masks.random_pairs import RandomPairs
 from cqs.problem import dtype_name
 from cqs.scores import ALiBi, Relative, Scores, numbers_of
 from cqs.types import Integers
 
-__all__ = ["REALS", "Change", "change_of", "changes_of", "is_compiled", "no_change"]
+__all__ = ["REALS", "Change", "Changes", "changes_of", "is_compiled", "no_changes", "offsets_of"]
 
 _MOST_CAP = 2.0**60  # with a larger cap, or one below its inverse, scores / cap may leave the range of float32
 
@@ -34,13 +34,38 @@ class Change(NamedTuple):
     bias_row: int  # stride between queries in bytes; 0 if they share a bias
     bias_item: int  # stride between keys in bytes; 0 if they share a bias
     bias_kind: int  # dtype code of the bias
+    state: int = 0  # of a random mask; see `RandomPairs.states`
+    first_hash: int = 0  # the range of hashes that it hides, which is empty without one
+    end_hash: int = 0
+
+
+class Changes(NamedTuple):
+    """How the scores of all heads of a call are changed: four arguments of the compiled loops.
+
+    Parameters
+    ----------
+    first : tuple
+        Fields of the `Change` of the first head, as a plain tuple, whose type Numba finds out faster.
+    of_heads : int64, `(heads, 2)`
+        `Change.bias` and `Change.state` of the heads of all batch entries. Empty if they are the same.
+    slopes : array, `(heads,)`
+        `Change.slope` of these heads.
+    tokens : int64, `(T,)`
+        Token numbers of the rows. Empty if scores are not changed.
+    """
+
+    first: tuple[object, ...]
+    of_heads: Integers
+    slopes: npt.NDArray[np.floating]
+    tokens: Integers
 
 
 @cache
-def no_change(dtype: str) -> Change:
-    """Return the `Change` that leaves scores of this dtype as they are."""
-    real = REALS[dtype]
-    return Change(False, real(1), real(0), real(0), 0, 0, 0, 0, 0)
+def no_changes(dtype: np.dtype[np.floating]) -> Changes:
+    """Return the `Changes` that leave scores of this dtype as they are."""
+    real = dtype.type
+    change = Change(False, real(1), real(0), real(0), 0, 0, 0, 0, 0)
+    return Changes(tuple(change), np.empty((0, 2), np.int64), np.empty(0, real), np.empty(0, np.int64))
 
 
 def is_compiled(region: Region | None) -> bool:
@@ -67,39 +92,47 @@ def is_compiled(region: Region | None) -> bool:
     )
 
 
-def changes_of(
-    scores: Scores, entries: Sequence[tuple[int, ...]], n_heads: int, factor: np.floating
-) -> tuple[Change, Integers, npt.NDArray[np.floating]]:
-    """Return the changes of all heads: those of the first, and the bias and slope of each.
-
-    `entries` are the indices of the first head of each batch entry into `(*B, H)`. See `change_of`.
-    """
-    first = change_of(scores.at(entries[0]), factor)
-    heads = np.array(entries, np.int64)[:, None].repeat(n_heads, axis=1)  # (entries, heads, axes)
-    heads[..., -1] += np.arange(n_heads)
-    heads = heads.reshape(-1, heads.shape[-1])
-    biases, slopes = np.full(len(heads), first.bias), np.full(len(heads), first.slope)
-    if isinstance(scores.bias, ALiBi):
-        slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
-    elif scores.bias is not None:
-        numbers, lead = numbers_of(scores.bias), scores.lead
-        strides = [stride if n > 1 else 0 for n, stride in zip(lead, numbers.strides, strict=False)]
-        biases += (heads - heads[0])[:, heads.shape[1] - len(lead) :] @ np.array(strides, np.int64)
-    return first, biases, slopes
-
-
-def change_of(scores: Scores, factor: np.floating) -> Change:
+def changes_of(region: Region, random: RandomPairs | None, heads: Integers | None, factor: np.floating) -> Changes:
     """Return the changes of scores in the form that compiled loops take.
 
     Parameters
     ----------
-    scores : Scores
-        Changes that `is_compiled` accepts.
+    region : Region
+        Region with scores, which `is_compiled` accepts for each head.
+    random : RandomPairs or None
+        Random mask that the loops apply as the last change.
+    heads : int64, `(n, axes)`, or None
+        Indices of all heads of the call into `(*B, H)`; None if scores and `random` are those of one head.
     factor : float32 or float64
         Factor that turns products into scores, in the dtype of the sums.
     """
+    scores = region.scores
+    assert scores is not None
+    first = _change_of(scores if heads is None else scores.at(tuple(heads[0].tolist())), factor)
+    states = [0] if random is None else random.states(np.zeros((1, 1), np.int64) if heads is None else heads)
+    hashes = range(0) if random is None else random.hidden_hashes
+    first = first._replace(state=int(states[0]), first_hash=hashes.start, end_hash=hashes.stop)
+    if heads is None:
+        return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)
+    of_heads, slopes = np.empty((len(heads), 2), np.int64), np.full(len(heads), first.slope)
+    of_heads[:, 0], of_heads[:, 1] = first.bias, states
+    if isinstance(scores.bias, ALiBi):
+        slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
+    elif scores.bias is not None:
+        of_heads[:, 0] += offsets_of(numbers_of(scores.bias), len(scores.lead), heads - heads[0])
+    return Changes(tuple(first), of_heads, slopes, region.query_tokens)
+
+
+def offsets_of(array: npt.NDArray[np.floating], n_axes: int, heads: Integers) -> Integers:
+    """Return the offsets of some heads in bytes, in an array whose first `n_axes` broadcast to `(*B, H)`."""
+    strides = [stride if n > 1 else 0 for n, stride in zip(array.shape[:n_axes], array.strides, strict=False)]
+    return heads[:, heads.shape[1] - n_axes :] @ np.array(strides, np.int64)
+
+
+def _change_of(scores: Scores, factor: np.floating) -> Change:
+    """Return the changes of the scores of one head."""
     real = type(factor)
-    capped = no_change(str(factor.dtype))._replace(is_made=True, factor=factor, cap=real(scores.softcap or 0))
+    capped = Change(True, factor, real(scores.softcap or 0), real(0), 0, 0, 0, 0, 0)
     bias = scores.bias
     if bias is None:
         return capped

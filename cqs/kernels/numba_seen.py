@@ -93,9 +93,19 @@ class BlockTables:
         table = table_of_steps(self.region, self.sizes, blocks, self.most_keys)
         if table is None:
             table = table_of_spans(self.region, self.sizes, blocks, self.most_keys)
-        if table is None and not self.region.mask.has_edges and self.region.n_columns <= self.most_keys:
-            table = table_of_pairs(self.region, self.sizes, blocks, self.most_bytes)
+        if table is None and not self.region.mask.has_edges and self._is_small:
+            table = table_of_pairs(self.region, [self.region.mask], blocks, MOST_PAIRS)
         yield from [table] if table is not None else self._one_by_one(blocks)
+
+    @property
+    def takes_all_keys(self) -> bool:
+        """Whether the runs of keys are the chunks, and all of them fit in one table."""
+        return [len(keys) for keys in self.region.keys] == list(self.sizes) and self.region.n_columns <= self.most_keys
+
+    @property
+    def _is_small(self) -> bool:
+        """Whether all pairs fit in one table; not only those of some blocks, which must not affect the result."""
+        return self.takes_all_keys and self.region.n_rows * self.region.n_columns <= min(MOST_PAIRS, self.most_bytes)
 
     def _one_by_one(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
         """Do what `of` does, for masks that have to be asked about one rectangle after the other."""

@@ -43,7 +43,7 @@ def attend_per_head(
     *batch, H, T, _ = q.shape
     if not batch and prod(region.lead[-1:]) == 1:  # the heads of one batch entry share mask and scores
         return run(q, chunks, region=region.at((*entry, first)))
-    if attend is numba.attend and q.size > 0 and prod(region.mask.lead[-1:]) == 1:
+    if attend is numba.attend and q.size > 0:
         entries = tuple((*entry, *b, first) for b in np.ndindex(*batch))
         options = {"threads": threads, "block_bytes": block_bytes}
         together = numba.attend_entries(q, chunks, scale=scale, region=region, entries=entries, **options)

@@ -269,12 +269,14 @@ class Region:
         spans: Integers = np.clip(seen.reshape(2, -1, 1) - starts, 0, sizes)
         return spans * self.owned[runs] if self.foreign else spans
 
-    def pairs(self, rows: Integers) -> Booleans:
-        """Return which columns the rows see, `(rows, columns)`, evaluating the mask for all pairs at once."""
-        runs = self.runs_of(rows)
-        keys = np.concatenate([np.arange(run.start, run.stop) for run in self.keys])
-        owned = np.repeat(self.owned[runs], self.key_starts[1], axis=1)
-        return owned & self.mask.visible(self.tokens_of(rows)[:, None], keys)
+    def pairs(self, masks: Sequence[Mask], rows: range) -> Iterator[Booleans]:
+        """Yield which columns the rows see under each of some masks, `(rows, columns)`, for all pairs at once."""
+        if len(self.queries) == len(self.keys) == 1 and not self.foreign:
+            return (mask.block(self.queries[0][rows.start : rows.stop], self.keys[0]) for mask in masks)
+        numbers = np.arange(rows.start, rows.stop)
+        queries, keys = self.tokens_of(numbers), np.concatenate([np.arange(run.start, run.stop) for run in self.keys])
+        owned = np.repeat(self.owned[self.runs_of(numbers)], self.key_starts[1], axis=1)
+        return (owned & mask.visible(queries[:, None], keys) for mask in masks)
 
     def evaluated(self, rows: range, columns: range) -> Booleans:
         """Return which of the columns the rows see, `(rows, columns)`, evaluating the mask once for each pair."""

@@ -1,5 +1,6 @@
 """A random mask, which is a function of its seed: every worker, machine and pass gets the same one."""
 
+from abc import abstractmethod
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -9,18 +10,31 @@ from cqs.checks import fraction, true_or_false, whole_number
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
 from cqs.types import Booleans, Integers
 
-__all__ = ["Random"]
+__all__ = ["HASH_FACTORS", "HASH_SHIFTS", "ODD", "Random", "RandomPairs"]
 
 _Bits = npt.NDArray[np.uint32]
 
-_ODD = np.uint32(0x9E3779B1)  # spreads the numbers of neighbouring keys over all bits
+ODD = 0x9E3779B1  # spreads the numbers of neighbouring keys over all bits
+HASH_SHIFTS, HASH_FACTORS = (16, 15, 16), (0x7FEB352D, 0x846CA68B)  # see `_hashed`
 _SURELY = 2.0**-60  # a rectangle that is full or empty with a smaller probability counts as partly visible
 
 
-class _Mixed(Mask):
-    """Answers for rectangles of random pairs, without evaluating them."""
+class RandomPairs(Mask):
+    """Base class of `Random`, and of its mask for one head. `cqs.kernels.compiled.hashing` computes the same hashes."""
 
     probability: float
+    is_complement: bool
+
+    @abstractmethod
+    def states(self, heads: Integers) -> _Bits:
+        """Return the numbers that the hashes of some heads begin with, given indices into `(*B, H)`, `(n, axes)`."""
+
+    @property
+    def hidden_hashes(self) -> range:
+        """The hashes of the pairs that are hidden."""
+        if self.is_complement:
+            return range(round(self.probability * 2**32), 2**32)
+        return range(round((1 - self.probability) * 2**32))
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Return PARTIAL without evaluation if the rectangle is too large to be full or empty by chance."""
@@ -34,7 +48,7 @@ class _Mixed(Mask):
 
 
 @dataclass(frozen=True, slots=True)
-class Random(_Mixed, PerHeadMask):
+class Random(RandomPairs, PerHeadMask):
     """Random mask: each query sees each key with the same probability, in each batch entry and head independently.
 
     Parameters
@@ -74,31 +88,36 @@ class Random(_Mixed, PerHeadMask):
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head."""
-        state = np.array([_ODD])
-        seeds = range(0, max(self.seed.bit_length(), 1), 32)
-        for part in (*(self.seed >> n & 0xFFFFFFFF for n in seeds), int(np.ravel_multi_index(index, self._full))):
-            state = _hashed(state ^ np.uint32(part))
-        return _OfHead(self.probability, int(state[0]), self.is_complement)
+        return _OfHead(self.probability, int(self.states(np.array([index]))[0]), self.is_complement)
+
+    def states(self, heads: Integers) -> _Bits:
+        """Return the hash of the seed and the number of each head."""
+        state = np.array([ODD], np.uint32)
+        for n in range(0, max(self.seed.bit_length(), 1), 32):
+            state = _hashed(state ^ np.uint32(self.seed >> n & 0xFFFFFFFF))
+        return _hashed(state ^ np.ravel_multi_index(tuple(heads.T), self._full).astype(np.uint32))
 
 
 @dataclass(frozen=True, slots=True)
-class _OfHead(_Mixed, EvaluatedMask):
+class _OfHead(RandomPairs, EvaluatedMask):
     """A `Random` mask for one batch entry and head, given the hash of these and the seed."""
 
     probability: float
     state: int
     is_complement: bool
 
+    def states(self, heads: Integers) -> _Bits:
+        """Return the state of this head, for any head."""
+        return np.full(len(heads), self.state, np.uint32)
+
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Compare the hash of each pair with a threshold."""
-        p = self.probability
-        threshold = round((p if self.is_complement else 1 - p) * 2**32)
-        if threshold in (0, 2**32):
-            all_seen = (threshold == 0) is not self.is_complement
-            return np.full(np.broadcast_shapes(q_idx.shape, k_idx.shape), all_seen)
+        hidden = self.hidden_hashes
+        if hidden.stop - hidden.start in (0, 2**32):
+            return np.full(np.broadcast_shapes(q_idx.shape, k_idx.shape), not hidden)
         of_rows = _hashed(_hashed(q_idx.astype(np.uint32)) ^ np.uint32(self.state))
-        hashes = _hashed(of_rows ^ k_idx.astype(np.uint32) * _ODD)
-        return hashes < np.uint32(threshold) if self.is_complement else hashes >= np.uint32(threshold)
+        hashes = _hashed(of_rows ^ k_idx.astype(np.uint32) * np.uint32(ODD))
+        return hashes < np.uint32(hidden.start) if self.is_complement else hashes >= np.uint32(hidden.stop)
 
 
 def _hashed(x: _Bits) -> _Bits:
@@ -106,9 +125,8 @@ def _hashed(x: _Bits) -> _Bits:
 
     This is the function "lowbias32" of C. Wellons's hash-prospector (https://github.com/skeeto/hash-prospector).
     """
-    x ^= x >> np.uint32(16)
-    x *= np.uint32(0x7FEB352D)
-    x ^= x >> np.uint32(15)
-    x *= np.uint32(0x846CA68B)
-    x ^= x >> np.uint32(16)
+    for shift, factor in zip(HASH_SHIFTS, HASH_FACTORS, strict=False):
+        x ^= x >> np.uint32(shift)
+        x *= np.uint32(factor)
+    x ^= x >> np.uint32(HASH_SHIFTS[-1])
     return x

@@ -18,8 +18,10 @@ __all__ = [
     "LINE_BYTES",
     "LONGEST_VECTOR",
     "MERGE_BLOCK",
+    "MOST_HEAD_SUMS",
     "MOST_ITEMS",
     "MOST_NUMBA_KEYS",
+    "PAIR_BYTES",
     "PANEL",
     "TILE_KEYS",
     "TILE_WIDTH",
@@ -45,6 +47,7 @@ PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
+MOST_HEAD_SUMS = 1 << 18  # numbers in the gradient of one head's bias, if heads share a call of the backward pass
 _BACKWARD_BUFFERS = 13  # those of `room_sizes`, and the sums of keys and of values
 LINE_BYTES = 64  # of a cache line
 LONGEST_VECTOR = 16  # numbers
@@ -56,6 +59,7 @@ _HEAD_BYTES, _PLACE_BYTES, _ITEM_BYTES = 100, 100, 128  # bytes per entry of the
 _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies exist while the table is made
 _UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
+PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _MASK_COLUMNS = 128  # columns that a mask is evaluated for at a time
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
@@ -297,11 +301,11 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
 
 
 def mask_bytes(call: CallShape, rows: int) -> int:
-    """Bound the memory for evaluating a mask on a block of rows: 24 bytes per pair, for two int64 ends and more."""
+    """Bound the memory for evaluating a mask on a block of rows."""
     if not call.is_masked:
         return 0
     pairs = rows * min(_MASK_COLUMNS, call.n_keys)
-    return 24 * (max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS)) if call.is_evaluated else pairs)
+    return PAIR_BYTES * (max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS)) if call.is_evaluated else pairs)
 
 
 def _carefully(call: CallShape, n_keys: int, block: int) -> int:
@@ -316,7 +320,7 @@ def _blockwise(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     queries = 2 * call.n_heads * rows * (call.width + 2 * call.value_width + _VECTORS) * call.itemsize
     keys = 2 * call.batch * call.kv_heads * columns * (call.width + 2 * call.value_width) * call.itemsize
     mask = 3 * rows * columns * call.is_masked
-    mask += max(mask_bytes(call, rows), rows * columns * 24 * call.is_masked)
+    mask += max(mask_bytes(call, rows), rows * columns * PAIR_BYTES * call.is_masked)
     return (5 + SCORE_COPIES * changes_scores) * block + queries + keys + mask
 
 

@@ -19,7 +19,7 @@ from .functions import LIFT
 from .hiding import Flags, Keys, hidden_where, seen_where
 from .number import ITEM, REAL, as_real
 from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
-from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE
+from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .tiles import fill, fold
 from .vectors import LANES, VECTOR_BYTES, all_less, compiled, load, spread, store
 
@@ -183,13 +183,15 @@ _ROOM, _OF_ROWS = types.UniTuple(REAL[::1], 11), types.Array(REAL, 2, "C", reado
     void(
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], int64[:, :, :, ::1], int64[::1], _OF_ROWS, _OF_ROWS,
         REAL, REAL, REAL, int64[:, ::1], int64[:, ::1], int64[:, ::1], int32[::1],
-        boolean[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[::1], _ROOM, types.UniTuple(REAL[::1], 2), int64,
-        REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1], types.UniTuple(int64, 3),
+        boolean[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
+        types.UniTuple(REAL[::1], 2), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
+        types.UniTuple(int64, 3), REAL[::1],
     )
 )  # fmt: skip
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
-    hidden, hidden_keys, change, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
+    hidden, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
+    head_sums,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
 
@@ -207,9 +209,10 @@ def differentiate(
         Factors of the queries, and then of the scores. `factor` is positive.
     scale : REAL
         Factor of the gradients of queries and keys.
-    items : int64, `(i, 4)`
-        Batch entry, key head, first query head, number of query heads.
-    blocks, pieces, bounds, hidden, hidden_keys, change, tokens
+    items : int64, `(i, 7)`
+        Batch entry, key head, first query head, number of query heads, first block and end of the blocks; and the
+        address of the head's part of the gradient of a bias, or 0.
+    blocks, pieces, bounds, hidden, hidden_keys, change, of_heads, slopes, tokens
         See `cqs.kernels.compiled.loops.attend`, where `pieces` are called `runs`.
     room : tuple of arrays
         Buffers of the sizes that `room_sizes` returns. If the pieces of a block span several calls, its sums stay here
@@ -230,8 +233,11 @@ def differentiate(
         Accumulator of score gradients, as in `BiasSums`, for the first row and key of all, or for token 0 of both if
         diagonals share a sum. If there is one, each item has a single head. Items that are not fit are added as well,
         and the caller must discard their rows.
+    head_sums : REAL
+        Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
+        to the item's part of the gradient if the item is fit.
     """
-    changing, (begins, ends, opens, closes) = Change(*change), when
+    begins, ends, opens, closes = when
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
     dk, dv, kept = address_of(sums[0]), address_of(sums[1]), dq_sums + room[7].size // 2 * ITEM
     levels, noted, scratch = address_of(room[8]), address_of(room[9]), address_of(room[10])
@@ -244,10 +250,12 @@ def differentiate(
     for item in range(items.shape[0]):
         batch, kv_head, head = items[item, 0], items[item, 1], items[item, 2]
         first_head = batch * (dq.shape[0] // queries.shape[0]) + head
+        changing = change_of_head(Change(*change), of_heads, slopes, first_head)
         if opens:
+            head_sums[:] = _ZERO
             fill(dk, n_keys * width, _ZERO)
             fill(dv, n_keys * value_width, _ZERO)
-        for m in range(blocks.shape[0]):
+        for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             n_lanes = items[item, 3] * n_rows
             n_panels = -(-n_lanes // PANEL)
@@ -291,3 +299,4 @@ def differentiate(
                 _write_queries(block, total, dq, first_head, first_row, first_factor, second_factor)
         if closes and is_fit[item]:
             is_fit[item] = _finish_keys(gradients, batch, kv_head, starts, dk, dv, first_factor, second_factor)
+            _write_row(address_of(head_sums), items[item, 6], len(head_sums) * is_fit[item], _ONE, _ONE, True)

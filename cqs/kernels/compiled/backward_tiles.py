@@ -10,12 +10,13 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .functions import exp, lifted_exp2, tanh
+from .hashing import TOKEN_BYTES
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, REAL, as_real
 from .products import multiply
 from .reading import ROW, padded
 from .rounding import round_as_before, round_small_to_zero
-from .scores import TOKEN_BYTES, change_scores
+from .scores import change_scores
 from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
@@ -132,7 +133,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     # the remaining changes, for scores that are already scaled and capped
     rest_of_change = Change(
         True, _ONE if is_bent else change.factor, _ZERO, change.slope, change.offset, change.bias, change.bias_row,
-        change.bias_item, change.bias_kind,
+        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash,
     )  # fmt: skip
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
     for first in range(keys.first, end, TILE_KEYS):

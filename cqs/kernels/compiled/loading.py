@@ -14,7 +14,10 @@ from . import DTYPE
 __all__ = ["QuickCache"]
 
 # the files of `cqs` that compiled code is made of, including those that it takes constants and types from
-_SOURCES = "kernels/compiled/*.py", "kernels/numba_scores.py", "kernels/numba_tables.py", "schedule/scratch.py"
+_SOURCES = (
+    "kernels/compiled/*.py", "kernels/numba_scores.py", "kernels/numba_tables.py", "masks/random_pairs.py",
+    "schedule/scratch.py",
+)  # fmt: skip
 
 
 @cache

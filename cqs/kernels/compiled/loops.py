@@ -281,15 +281,15 @@ def _attend_item(
 @compiled(
     void(
         int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1], int64[:, ::1],
-        int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[::1], REAL[::1], int64[::1],
+        int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1],
         REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1], int64,
         boolean[::1], int64,
     )
 )  # fmt: skip
 def attend(
     queries, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts, change,
-    biases, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn, most_scores, is_left,
-    pieces,
+    of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn, most_scores,
+    is_left, pieces,
 ):  # fmt: skip
     """Compute attention item by item. An item is one block of rows for heads that share a key head.
 
@@ -318,12 +318,8 @@ def attend(
         Which keys are hidden from all rows, in addition; empty if none are.
     starts : int64, `(n,)`
         Number of keys before each chunk, if there are `hidden_keys`.
-    change : tuple
-        Fields of a `Change`, which describes changes of scores before the mask.
-    biases, slopes : int64 and REAL, `(heads,)`
-        `Change.bias` and `Change.slope` of each head, for the heads of all batch entries. Empty if they are the same.
-    tokens : int64, `(T,)`
-        Token numbers of the rows, if scores are changed.
+    change, of_heads, slopes, tokens
+        How scores are changed before the mask; see `cqs.kernels.numba_scores.Changes`.
     room_array : REAL
         Buffer of the size that `room_size` returns, which begins at a cache line.
     most_lanes, most_keys : int
@@ -347,7 +343,6 @@ def attend(
     -----
     Buffers are passed by address, since slices of arrays would be reference counted for each tile.
     """
-    changing = Change(*change)
     room = _room(room_array, most_lanes, most_keys, queries[0, 5], out.shape[2])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
     flags, tokens_at = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts)), address_of(tokens)
@@ -358,9 +353,8 @@ def attend(
     while item < len(items):
         first_row, end_row, first_run, end_run = blocks[items[item, 4]]
         n_lanes = items[item, 3] * (end_row - first_row)
-        if len(biases) > 0:
-            head = items[item, 0] * (out.shape[0] // queries.shape[0]) + items[item, 2]
-            changing = change_of_head(changing, biases[head], slopes[head])
+        head = items[item, 0] * (out.shape[0] // queries.shape[0]) + items[item, 2]
+        changing = change_of_head(Change(*change), of_heads, slopes, head)
         is_fit, n_keys = _attend_item(
             queries, chunks, query_factor, factor, scale, items[item], (first_row, end_row, first_run, end_run), runs,
             flags, changing, tokens_at + first_row * tokens.itemsize, room, most_keys, out, lse, rest, begins, ends,

@@ -1,4 +1,4 @@
-"""Changes of the scores of a tile before the mask: a soft cap, and a bias or ALiBi."""
+"""Changes of the scores of a tile before the mask: a soft cap, a bias or ALiBi, and dropping at random."""
 
 import numpy as np
 from numba import boolean, int64, types, void
@@ -7,29 +7,31 @@ from cqs.kernels.numba_scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .functions import tanh
+from .hashing import TOKEN_BYTES, hide_at_random
 from .number import ITEM, REAL, as_real
 from .reading import ROW, copy_row, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, transpose, where_less
 
-__all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "TOKEN_BYTES", "change_of_head", "change_scores"]
+__all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_scores"]
 
 _ZERO, _ONE = as_real(0), as_real(1)
-TOKEN_BYTES = 8  # per token number
 _KEYS_BYTES = TILE_KEYS * ITEM
 CHANGE_ITEMS = PANEL * (1 + TILE_KEYS) + LANES * LANES  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 5)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 8)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
 
 
 @inlined
-def change_of_head(change, bias, slope):
-    """Return a `Change` with the bias and the slope of one head."""
+def change_of_head(change, of_heads, slopes, head):
+    """Return the `Change` of one head; see `cqs.kernels.numba_scores.Changes`."""
+    if len(of_heads) == 0:
+        return change
     return Change(
-        change.is_made, change.factor, change.cap, slope, change.offset, bias, change.bias_row, change.bias_item,
-        change.bias_kind,
+        change.is_made, change.factor, change.cap, slopes[head], change.offset, of_heads[head, 0], change.bias_row,
+        change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
     )  # fmt: skip
 
 
@@ -92,7 +94,7 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
     n_vectors, rows = -(-n_lanes // LANES), room + PANEL * ITEM
     _scale(tile, n_keys, n_vectors, change.factor, change.cap)
     row = lane % n_rows
-    for j in range(padded(n_lanes)):
+    for j in range(padded(n_lanes) if change.slope != _ZERO or change.bias != 0 else 0):
         token = read(tokens + row * TOKEN_BYTES, np.int64(0))
         if change.slope != _ZERO:
             write(as_real(token + change.offset - key_token), room + j * ITEM)
@@ -105,3 +107,6 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
         _subtract_distances(tile, n_keys, n_vectors, change.slope, room)
     if change.bias != 0:
         _add_rows(tile, n_keys, n_vectors, rows, rows + PANEL * _KEYS_BYTES)
+    first, stop = change.first_hash, change.end_hash
+    if first < stop:
+        hide_at_random(change.state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room)

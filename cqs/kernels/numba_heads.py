@@ -1,0 +1,128 @@
+"""Masks and scores that vary between the batch entries and heads of one call of the compiled loops.
+
+A call takes about a millisecond of Python, in which the loops compute a hundred heads of 32 tokens. So heads share a
+call even if they differ. Each has its own bias, slope and random pairs, and a table has blocks of rows for each mask.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from math import prod
+
+import numpy as np
+
+from cqs.caching import lazy_property
+from cqs.kernels.numba_masks import without_hidden_keys, without_random_pairs
+from cqs.kernels.numba_pairs import bytes_of_pairs, table_of_pairs
+from cqs.kernels.numba_scores import Changes, changes_of, no_changes
+from cqs.kernels.numba_seen import BlockTables
+from cqs.kernels.numba_spans import SPAN_BYTES, table_of_spans
+from cqs.kernels.numba_tables import Tables
+from cqs.kernels.region import Region
+from cqs.masks import NoMask
+from cqs.masks.mask import MOST_PAIRS
+from cqs.masks.random_pairs import RandomPairs
+from cqs.schedule.scratch import PAIR_BYTES
+from cqs.types import Booleans
+
+__all__ = ["Index", "Variation"]
+
+Index = tuple[int, ...]  # of a head, into `(*B, H)`
+
+_MOST_PAIRS = 4 * MOST_PAIRS  # of a mask that is evaluated as a whole; a larger one is worth a call of its own
+
+
+@dataclass(frozen=True, eq=False)
+class Variation:
+    """The mask and the scores of each head of a call.
+
+    Parameters
+    ----------
+    region : Region
+        Region of the call.
+    entries : tuple of Index
+        First head of each batch entry of the call. Empty if the region is the same for all heads; see `Region.at`.
+    n_heads : int
+        Number of query heads of each batch entry.
+    """
+
+    region: Region
+    entries: tuple[Index, ...]
+    n_heads: int
+
+    @lazy_property
+    def _parts(self) -> tuple[Region, RandomPairs | None, Booleans, Sequence[Index]]:
+        region, random = without_random_pairs(self.region)
+        mask, masks = region.mask, self.entries
+        if masks and prod(mask.lead[-1:]) > 1:
+            masks = tuple((*batch, first + h) for *batch, first in masks for h in range(self.n_heads))
+        if masks and (len(masks) == 1 or prod(mask.lead) == 1):
+            region, masks = replace(region, mask=mask.at(masks[0])), ()
+        region, hidden_keys = without_hidden_keys(region)
+        return region, random, hidden_keys, masks
+
+    @property
+    def tabled(self) -> Region:
+        """The region that tables describe: without random pairs and `hidden_keys`, which the loops apply."""
+        return self._parts[0]
+
+    @property
+    def hidden_keys(self) -> Booleans:
+        """Which keys are hidden from all rows; empty if none are."""
+        return self._parts[2]
+
+    @property
+    def masks(self) -> Sequence[Index]:
+        """For each mask of `tabled`, the first of the consecutive heads that have it. Empty if all have the same."""
+        return self._parts[3]
+
+    @property
+    def common(self) -> Region:
+        """The region by which rows are cut into blocks, which are the same for all heads."""
+        return replace(self.tabled, mask=NoMask()) if self.masks else self.tabled
+
+    @property
+    def are_alike(self) -> bool:
+        """Whether the heads of a batch entry have the same mask and scores, so that they may share a block."""
+        return not self.entries or prod(self.region.lead[-1:]) == 1
+
+    def at(self, entry: int, head: int) -> Region:
+        """Return the region of one head, given the numbers of its batch entry and of itself in the call."""
+        if not self.entries:
+            return self.region
+        *batch, first = self.entries[entry]
+        return self.region.at((*batch, first + head))
+
+    def changes(self, factor: np.floating) -> Changes:
+        """Return how scores are changed, given the factor that turns products into scores."""
+        if self.tabled.scores is None:
+            return no_changes(factor.dtype)
+        heads = None
+        if self.entries:
+            heads = np.array(self.entries, np.int64).repeat(self.n_heads, axis=0)
+            heads[:, -1] += np.tile(np.arange(self.n_heads), len(self.entries))
+        return changes_of(self.tabled, self._parts[1], heads, factor)
+
+    def masks_together(self, tables: BlockTables, n_blocks: int) -> int:
+        """Return how many of `masks` fit in one table within the limits of `tables`; 0 if not even one does."""
+        region = self.tabled
+        if not tables.takes_all_keys or region.n_columns == 0:
+            return 0
+        if region.mask.has_spans:
+            return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)
+        if region.n_rows * region.n_columns > _MOST_PAIRS or region.n_columns > self._evaluated_together(tables):
+            return 0
+        return tables.most_bytes // bytes_of_pairs(region, n_blocks)
+
+    def table(self, masks: Sequence[Index], tables: BlockTables, blocks: Sequence[range]) -> Tables:
+        """Return the table of what blocks of rows see under some of `masks`, one mask after the other."""
+        region = self.tabled
+        if not region.mask.has_spans:
+            of_heads = [region.mask.at(head) for head in masks]
+            return table_of_pairs(region, of_heads, blocks, self._evaluated_together(tables))
+        table = table_of_spans(region, tables.sizes, blocks, tables.most_keys, masks)
+        assert table is not None, "`masks_together` says that there is one"
+        return table
+
+    def _evaluated_together(self, tables: BlockTables) -> int:
+        """Return how many pairs may be evaluated at a time. Plans count memory for that only if there are no edges."""
+        return tables.most_bytes // PAIR_BYTES if self.tabled.mask.has_edges else MOST_PAIRS

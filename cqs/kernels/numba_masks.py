@@ -1,0 +1,66 @@
+"""Parts of a mask that the compiled kernel applies by itself: keys hidden from all queries, and random pairs.
+
+The rest of the mask, such as a window, then has simple tables. Otherwise each pair would have a flag of its own.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import reduce
+from math import prod
+
+import numpy as np
+
+from cqs.kernels.region import Region
+from cqs.masks import And, Dense, Mask, NoMask
+from cqs.masks.random_pairs import RandomPairs
+from cqs.scores import Scores
+from cqs.types import Booleans
+
+__all__ = ["without_hidden_keys", "without_random_pairs"]
+
+_NO_KEYS = np.empty(0, bool)
+
+
+def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
+    """Return a region without the parts of its mask that hide the same keys from all queries, and which keys these are.
+
+    The flags, one for each column, are empty if there are no such parts.
+    """
+    if region.mask.has_edges or prod(region.mask.lead) != 1:
+        return region, _NO_KEYS
+    seen, rest, parts = np.ones(region.n_columns, bool), [], list(_parts(region.mask))
+    for part in parts:
+        if isinstance(part, Dense) and part.array.size and part.array.strides[-2] == 0:
+            of_keys = part.array.reshape(part.array.shape[-2:])[0]
+            seen &= np.concatenate([of_keys[keys.start : keys.stop] for keys in region.keys])
+        else:
+            rest.append(part)
+    if len(rest) == len(parts):
+        return region, _NO_KEYS
+    return replace(region, mask=_intersection(rest)), np.logical_not(seen, out=seen)
+
+
+def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
+    """Return a region without the first part of its mask that is random, and that part; None if there is no such part.
+
+    The loops apply it as a change of scores, which knows the token numbers. So the region then has `scores`.
+    """
+    parts = [] if region.mask.has_edges else list(_parts(region.mask))
+    for n, part in enumerate(parts):
+        if isinstance(part, RandomPairs):
+            rest = _intersection(parts[:n] + parts[n + 1 :])
+            return replace(region, mask=rest, scores=region.scores or Scores()), part
+    return region, None
+
+
+def _parts(mask: Mask) -> Iterator[Mask]:
+    """Yield the masks that a mask is the intersection of."""
+    if isinstance(mask, And):
+        yield from _parts(mask.left)
+        yield from _parts(mask.right)
+    elif not mask.hides_nothing:
+        yield mask
+
+
+def _intersection(parts: list[Mask]) -> Mask:
+    return reduce(And, parts) if parts else NoMask()
