@@ -19,7 +19,7 @@ from cqs.schedule.memory import UNSEEN_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.sources import ArrayOutput, Output, check_out
 from cqs.sums import FileSums, MemorySums, OutputSums, Sums
-from cqs.types import Array, Namespace
+from cqs.types import Array, HeadIndex, Namespace
 from cqs.worker import TaskResult
 
 __all__ = ["Tiler"]
@@ -201,12 +201,20 @@ class Tiler:
             _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
         if self._lse is not None and not isinstance(self._sums, OutputSums):
             self._lse[(*((...,) if lead is None else lead), slice(rows.start, rows.stop))] = partial.lse
-        if not isinstance(self._sums, OutputSums):
+        if not isinstance(self._sums, OutputSums) and not self._round_into_output(lead, rows, partial.out):
             self._output.write(lead, rows.start, rows.stop, partial.out)
         if self._emit is not None:
             n_rows = len(rows) * prod(self._leading(heads))
             n_bytes = n_rows * self._plan.problem.value_width * _itemsize(self._output)
             self._emit(BytesWritten(task=task.index, start=start, n_bytes=n_bytes, spilled_bytes=spilled))
+
+    def _round_into_output(self, lead: HeadIndex, rows: range, out: Array) -> bool:
+        """Let the kernel round rows into a NumPy array of fewer bits. Return False if they are yet to be written."""
+        array = self._output.array if isinstance(self._output, ArrayOutput) else None
+        if not isinstance(array, np.ndarray) or array.dtype == out.dtype:
+            return False
+        part = array[(*((...,) if lead is None else lead), slice(rows.start, rows.stop), slice(None))]
+        return KERNELS[self._plan.setting.kernel].round_into(part, out)
 
     def _leading(self, heads: HeadBlock | None) -> tuple[int, ...]:
         return self._plan.problem.lse_shape[:-1] if heads is None else (len(heads.queries),)

@@ -39,6 +39,7 @@ __all__ = [
     "namespace_of",
     "on_host",
     "overlaps_itself",
+    "owns_memory",
     "plain_arithmetic",
     "refuse_gradients",
     "row_dots",
@@ -180,12 +181,18 @@ def is_writeable(array: Array) -> bool:
 
 def can_replace(array: Array, rows: Array) -> bool:
     """Whether rows may replace an array: both are NumPy arrays of the same layout, and the rows own their memory."""
-    if not (isinstance(rows, np.ndarray) and isinstance(array, np.ndarray)):
+    if not (isinstance(array, np.ndarray) and owns_memory(rows)):
         return False
-    base = rows if rows.base is None else rows.base
-    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == rows.nbytes
-    is_alike = rows.shape == array.shape and rows.dtype == array.dtype and rows.strides == array.strides
-    return is_own and is_alike and rows.flags.writeable
+    return bool(rows.shape == array.shape and rows.dtype == array.dtype and rows.strides == array.strides)
+
+
+def owns_memory(array: Array) -> bool:
+    """Whether this is a writeable NumPy array in C order, which keeps no other memory alive than its own."""
+    if not isinstance(array, np.ndarray):
+        return False
+    base = array if array.base is None else array.base
+    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == array.nbytes
+    return is_own and array.flags.writeable and array.flags.c_contiguous
 
 
 def row_dots(a: Array, b: Array, dtype: DType) -> Array:

@@ -1,10 +1,15 @@
 """The `Tiler` of the backward pass: it sums the contributions of tasks to the gradients, each task exactly once."""
 
-from cqs.backend.arrays import can_replace, dtype_of, namespace_of, plain_arithmetic
+from functools import partial
+
+import numpy as np
+
+from cqs.backend.arrays import dtype_of, namespace_of, owns_memory, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.worker import GradientResult
 from cqs.in_order import InOrder
+from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem
 from cqs.schedule import HeadBlock, Plan
 from cqs.score_mod_gradients import added
@@ -30,10 +35,8 @@ class GradientAdder:
     def __init__(self, plan: Plan, like: Array, bias: Array | Relative | None = None) -> None:
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
-        dtype = dtype_of(self._xp, p.accumulator_dtype)
-        self._dq, self._dk, self._dv = (
-            self._xp.zeros(shape, dtype=dtype, device=like.device) for shape in p.input_shapes.values()
-        )
+        self._zeros = partial(self._xp.zeros, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
+        self._sums: Gradients | None = None  # until the first result is added
         self._bias, self._shape = numbers_of(bias), None if bias is None else BiasShape.of(bias, p)
         self._dbias: Array = None  # until the first result is added
         self.captured: list[Array | None] = []  # gradients of tensors that a `score_mod` captures
@@ -59,18 +62,34 @@ class GradientAdder:
             If a task is missing. The message names it.
         """
         self._results.check_complete()
-        dtype = dtype_of(self._xp, self._plan.problem.dtype)
         with plain_arithmetic():  # a gradient may overflow 16 bits
-            gradients = Gradients(*(self._xp.astype(x, dtype, copy=False) for x in (self._dq, self._dk, self._dv)))
+            gradients = Gradients(*map(self._rounded, self._totals()))
             if self._bias is None:
                 return gradients
             dbias = self._xp.reshape(self._dbias, tuple(self._bias.shape))
             return GradientsWithBias(*gradients, self._xp.astype(dbias, self._bias.dtype, copy=False))
 
+    def _totals(self) -> Gradients:
+        """Return the sums, which are allocated when they are first needed."""
+        if self._sums is None:
+            self._sums = Gradients(*map(self._zeros, self._plan.problem.input_shapes.values()))
+        return self._sums
+
+    def _rounded(self, sums: Array) -> Array:
+        """Return sums in the dtype of the inputs."""
+        dtype = dtype_of(self._xp, self._plan.problem.dtype)
+        if sums.dtype != dtype and isinstance(sums, np.ndarray):
+            gradient = np.empty(sums.shape, dtype)
+            if not KERNELS[self._plan.setting.kernel].round_into(gradient, sums):
+                gradient[...] = sums
+            return gradient
+        return self._xp.astype(sums, dtype, copy=False)
+
     def _sum(self, result: GradientResult) -> None:
         parts = [*result.queries, *(x for chunk in result.keys for x in chunk)]
-        if len(self._plan) == 1 and len(parts) == 3 and all(map(can_replace, (self._dq, self._dk, self._dv), parts)):
-            self._dq, self._dk, self._dv = parts  # saves a pass, and the memory of the zeros stays untouched
+        is_whole = [tuple(x.shape) for x in parts] == list(self._plan.problem.input_shapes.values())
+        if len(self._plan) == 1 and is_whole and all(map(owns_memory, parts)):
+            self._sums = Gradients(*parts)  # saves a pass, and the memory of the sums
         else:
             self._sum_rows(result)
         if result.captured:
@@ -79,15 +98,16 @@ class GradientAdder:
             self._sum_bias(self._shape, result)
 
     def _sum_rows(self, result: GradientResult) -> None:
+        sums = self._totals()
         heads: HeadBlock | None = result.task.heads
         of_queries = (...,) if heads is None else heads.of_queries
         of_keys = (...,) if heads is None else heads.of_keys
         for strip, dq in zip(result.task.strips, result.queries, strict=True):
-            self._dq[(*of_queries, slice(strip.query.start, strip.query.stop), slice(None))] += dq
+            sums.dq[(*of_queries, slice(strip.query.start, strip.query.stop), slice(None))] += dq
         for group, (dk, dv) in zip(result.task.key_groups, result.keys, strict=True):
             rows = slice(group.start, group.stop)
-            self._dk[(*of_keys, rows, slice(None))] += dk
-            self._dv[(*of_keys, rows, slice(None))] += dv
+            sums.dk[(*of_keys, rows, slice(None))] += dk
+            sums.dv[(*of_keys, rows, slice(None))] += dv
 
     def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
         if len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole:
@@ -97,7 +117,7 @@ class GradientAdder:
             self._dbias = result.bias[0]
             return
         if self._dbias is None:
-            self._dbias = self._xp.zeros(shape.whole, dtype=self._dq.dtype, device=self._dq.device)
+            self._dbias = self._zeros(shape.whole)
         total = self._dbias[(*shape.heads(result.task.heads), ...)]
         if shape.is_relative:
             for part in result.bias:  # none if the task is empty

@@ -92,8 +92,9 @@ def _loaded(name: str) -> ModuleType:
     announcer = Announcer()
     with install_listener("numba:compile", announcer):
         module = import_module(name)
-        if announcer.has_compiled:  # compile what merges results, too, so that nobody has to wait twice
-            import_module(f"{name.rpartition('.')[0]}.merging")
+        if announcer.has_compiled:  # compile what merges and rounds results, too, so that nobody has to wait twice
+            for other in ("merging", "rows"):
+                import_module(f"{name.rpartition('.')[0]}.{other}")
         return module
 
 

@@ -7,10 +7,10 @@ from typing import NoReturn
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.errors import OptionError
-from cqs.kernels import blockwise, cudnn, gemm, numba, numpy_threads, reference
+from cqs.kernels import blockwise, cudnn, gemm, numba, numba_rows, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
 from cqs.partial import Merge, merge_into
-from cqs.types import Namespace
+from cqs.types import Array, Namespace
 
 __all__ = ["KERNELS", "Kernel", "choose_kernel"]
 
@@ -34,6 +34,9 @@ class Kernel:
         or None if it can.
     merge : function
         Function that the Tiler merges the kernel's results with; see `cqs.partial.merge_into`.
+    round_into : function
+        Function that rounds results, its second argument, into an array of fewer bits, faster than their library does.
+        It returns False if it cannot.
     """
 
     name: str
@@ -42,6 +45,7 @@ class Kernel:
     takes: Callable[[Namespace], bool] = lambda xp: True
     refusal: Callable[[Request], str | None] = lambda request: None
     merge: Merge = merge_into
+    round_into: Callable[[Array, Array], bool] = lambda out, numbers: False
 
 
 # the gemm kernel computes the masks that cuDNN does not support
@@ -50,7 +54,7 @@ cudnn_attend = partial(cudnn.attend, other=gemm.attend)
 # In order of preference for kernel="auto". A new kernel for GPUs also needs entries in `Setting.is_for_gpu`,
 # `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`.
 _TABLE = (
-    Kernel("numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba.merge_into),  # compiled loops
+    Kernel("numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba.merge_into, numba_rows.round_into),
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
     Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal),  # float16 and bfloat16 only
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores

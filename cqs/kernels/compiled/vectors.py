@@ -22,6 +22,7 @@ __all__ = [
     "FLOAT",
     "HAS_32_REGISTERS",
     "HAS_AMX_TILES",
+    "HAS_FLOAT16",
     "INTEGERS",
     "LANES",
     "VECTOR",
@@ -49,7 +50,7 @@ _SYSTEM, _, _NAMED = cpu_target.target_context.codegen().magic_tuple()  # the ta
 _FEATURES = _NAMED.split(",")
 _IS_ARM = _SYSTEM.startswith(("aarch64", "arm64"))  # all have the features needed here, listed or not
 _HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
-_READS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
+HAS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
 HAS_32_REGISTERS = _IS_ARM or _HAS_512_BITS
 _HAS_AMX = {"+amx-tile", "+amx-bf16", "+avx512f", "+avx512bw"} <= set(_FEATURES) and platform.system() == "Linux"
 HAS_AMX_TILES = _HAS_AMX and not IS_DOUBLE
@@ -202,7 +203,7 @@ def _load_singles(builder, address, kind):
     """Load a vector of numbers of at most 32 bits as float32."""
     if kind == FLOAT32:
         return builder.load(pointer(builder, address, _SINGLES), align=1)
-    if kind == FLOAT16 and _READS_FLOAT16:
+    if kind == FLOAT16 and HAS_FLOAT16:
         halves = ir.VectorType(ir.HalfType(), LANES)
         return builder.fpext(builder.load(pointer(builder, address, halves), align=1), _SINGLES)
     halves = ir.VectorType(ir.IntType(16), LANES)

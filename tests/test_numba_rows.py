@@ -1,0 +1,62 @@
+"""Compiled passes over rows: they round as NumPy does, and their dot products are accurate for any strides."""
+
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+import cqs
+from cqs.kernels import numba_modules
+from cqs.kernels.numba_rows import round_into, row_dots
+
+pytestmark = pytest.mark.skipif(numba_modules.missing() is not None, reason="Numba is not installed")
+
+RNG = np.random.default_rng(0)
+HALVES = [np.float16, ml_dtypes.bfloat16]
+
+
+@pytest.mark.parametrize("width", [1, 7, 16, 37])
+@pytest.mark.parametrize("dtype", HALVES)
+def test_every_number_and_every_tie_is_rounded_as_by_numpy(dtype: Any, width: int) -> None:
+    with np.errstate(all="ignore"):
+        exact = np.arange(2**16, dtype=np.uint16).view(dtype).astype(np.float32)
+        ties = ((exact[:-1].astype(np.float64) + exact[1:]) / 2).astype(np.float32)
+        others = RNG.integers(0, 2**32, 2**16, dtype=np.uint32).view(np.float32)
+        numbers = np.concatenate([exact, ties, np.nextafter(ties, 0), np.nextafter(ties, 2 * ties), others, [65520]])
+        numbers = np.resize(numbers.astype(np.float32), (2, 3, len(numbers) // (6 * width) + 1, width))
+        expected, out = numbers.astype(dtype), np.zeros(numbers.shape, dtype)
+    if not round_into(out, numbers):
+        pytest.skip("this processor has no instructions for float16")
+    is_nan = np.isnan(numbers)
+    np.testing.assert_array_equal(out.view(np.uint16)[~is_nan], expected.view(np.uint16)[~is_nan])
+    assert np.isnan(out[is_nan].astype(np.float32)).all()
+
+
+def test_only_the_given_rows_are_written() -> None:
+    whole = np.zeros((2, 9, 3, 30), ml_dtypes.bfloat16)
+    numbers = RNG.standard_normal((2, 3, 4, 21), dtype=np.float32)[::-1]
+    expected = whole.copy()
+    expected.swapaxes(1, 2)[..., 2:6, 1:22] = numbers
+    assert round_into(whole.swapaxes(1, 2)[..., 2:6, 1:22], numbers)
+    assert whole.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.parametrize("dtype", HALVES)
+def test_outputs_of_16_bits_are_the_rounded_sums(dtype: Any, workers: int, order: Any) -> None:
+    q, k, v = RNG.standard_normal((3, 2, 3, 50, 20), dtype=np.float32).astype(dtype)
+    wide = cqs.attention(q, k, v, workers=workers, out=np.empty(q.shape, np.float32))
+    out = cqs.attention(q, k, v, workers=workers, out=np.empty(q.shape, dtype, order))
+    assert out.tobytes() == wide.astype(dtype).tobytes()
+
+
+@pytest.mark.parametrize("width", [0, 1, 15, 64, 200, 4096])
+@pytest.mark.parametrize(("dtype", "wide"), [*((x, np.float32) for x in (*HALVES, np.float32)), (np.float64,) * 2])
+def test_dot_products_are_accurate_and_do_not_depend_on_strides(dtype: Any, wide: Any, width: int) -> None:
+    a, b = RNG.random((2, 3, 4, width)).astype(dtype), RNG.random((2, 3, 4, width)).astype(wide)
+    dots = row_dots(a, b, wide)
+    expected = (a.astype(wide).astype(np.longdouble) * b).sum(axis=-1)
+    np.testing.assert_allclose(dots, expected, rtol=2 * np.finfo(wide).eps)
+    assert row_dots(np.asfortranarray(a), b[..., ::-1].copy()[..., ::-1], wide).tobytes() == dots.tobytes()
