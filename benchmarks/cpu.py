@@ -65,7 +65,8 @@ def name_of(benchmark: str, machine: dict[str, Any]) -> str:
     """Return the name of a machine's results file, such as cpu-amd-epyc-haswell-avx2."""
     model = re.sub(r"\(r\)|\(tm\)|\bprocessor\b|\bcpu\b|@.*", "", machine["cpu"].lower())
     vectors = ["amx"] if machine["amx"] else ["avx2"] if machine["vector_bits"] == 256 else []
-    return "-".join([benchmark, *re.findall(r"[a-z0-9]+", model), machine["blas_kernel"].lower(), *vectors])
+    cores = ["zen4"] if (machine["family"], machine["vector_bits"]) == ("25", 512) else []  # half the rate of Zen 5
+    return "-".join([benchmark, *re.findall(r"[a-z0-9]+", model), *cores, machine["blas_kernel"].lower(), *vectors])
 
 
 def save(benchmark: str, machine: dict[str, Any], **result: Any) -> None:
@@ -80,9 +81,10 @@ def describe_machine() -> dict[str, Any]:
     x = np.zeros((1, 1, 1), np.float32)
     blas = blas_libraries()[0]
     loops, vectors = (None if missing() else compiled(name) for name in ("loops", "vectors"))
-    model = [line for line in _lines("/proc/cpuinfo") if line.startswith("model name")]
+    cpu = {name.strip(): value.strip() for name, _, value in (x.partition(":") for x in _lines("/proc/cpuinfo"))}
     return {
-        "cpu": model[0].partition(":")[2].strip() if model else platform.processor(),
+        "cpu": cpu.get("model name", platform.processor()),
+        "family": cpu.get("cpu family"),
         "threads": available_cpus(),
         "python": platform.python_version(),
         "numpy": np.__version__,

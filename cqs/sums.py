@@ -30,26 +30,27 @@ class Sums(Protocol):
 class OutputSums:
     """Sums kept in the output `(*B, H, T, E)`, with log-sum-exps `(*B, H, T)` of the same dtype.
 
-    The `rest` of the total must be 0 at the start.
+    The `rest` of the total must be 0 at the start. Its output may be anything: the first result for some rows is copied
+    to them, and rows without any result are set to 0 when they are taken.
     """
 
     def __init__(self, merge: Merge, xp: Namespace, total: Partial) -> None:
         self._merge = merge
         self._xp = xp
         self.total = total
-        self._begun: set[tuple[HeadBlock | None, int]] = set()
-        total.out[...] = 0
+        self._begun: dict[HeadBlock | None, dict[int, int]] = {}  # first row of each group, and the row after its last
         total.lse[...] = -xp.inf
 
     def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
         """Merge results into the rows of their strips."""
         merged: list[tuple[Partial, Partial]] = []
+        begun = self._begun.setdefault(heads, {})
         for strip, partial in zip(strips, partials, strict=True):
-            total, place = self._rows(heads, strip.query.tokens), (heads, strip.query.start)
-            if place in self._begun:
+            total = self._rows(heads, strip.query.tokens)
+            if strip.query.start in begun:
                 merged.append((total, partial))
             else:  # the first result for these rows
-                self._begun.add(place)
+                begun[strip.query.start] = strip.query.stop
                 copy_into(total, partial)
         if merged:
             self._merge(self._xp, *zip(*merged, strict=True))
@@ -57,7 +58,13 @@ class OutputSums:
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
         """Yield all rows at once."""
-        self._begun = {(block, start) for block, start in self._begun if block != heads or start not in rows}
+        begun, first = self._begun.pop(heads, {}), rows.start
+        for start in (*sorted(start for start in begun if start in rows), rows.stop):
+            if first < start:
+                self._rows(heads, range(first, start)).out[...] = 0
+            first = begun.pop(start) if start < rows.stop else start
+        if begun:
+            self._begun[heads] = begun
         yield rows, self._rows(heads, rows), 0
 
     def _rows(self, heads: HeadBlock | None, rows: range) -> Partial:

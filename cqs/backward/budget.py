@@ -74,6 +74,8 @@ class BackwardCandidate:
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
         result = (keys + sizes.query_rows * call.n_heads * p.width) * a
+        if self.n_tasks == 1 and self._is_compiled and p.mask.hides_nothing:
+            result = 0  # it has all rows and keys, and becomes the gradients
         beside = 0
         if self.bias is not None:
             strips = 2 * size * size if self.strategy == "cqs" else 1  # at most, as work is balanced

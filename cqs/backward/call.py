@@ -5,7 +5,7 @@ from concurrent.futures import Executor
 from contextlib import ExitStack, closing
 from typing import Any, Literal, Never, Unpack, overload
 
-from cqs.backend.arrays import is_numpy, namespace_of, row_dots, without_gradients
+from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
 from cqs.backward.adder import GradientAdder
@@ -20,7 +20,6 @@ from cqs.checks import check_inputs, check_listener, check_names, check_places, 
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
-from cqs.kernels import numba_rows
 from cqs.kernels.numba_modules import missing
 from cqs.masks import Mask
 from cqs.options import Options
@@ -222,8 +221,7 @@ def attention_backward(
         shape = BiasShape.of(bias, problem) if is_asked else None
         plan = cached_plan(scheduler, problem) if memory is None else plan_within(problem, scheduler, read, shape)
         rows = {name: ArrayInput(x[..., None]) for name, x in (("lse", lse), ("dlse", dlse)) if x is not None}
-        dots = numba_rows.row_dots if name == "numba" else row_dots
-        source = GradientSource(problem, inputs, **opened, **rows, dots=dots)
+        source = GradientSource(problem, inputs, **opened, **rows)
         worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, on_event, bias=shape)
         adder = GradientAdder(plan, like, bias if is_asked else None)
         run: Any = runner.run  # engines pass on whatever the worker returns

@@ -6,7 +6,7 @@ any number of threads.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 
@@ -19,6 +19,7 @@ from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba_heads import Index, Variation
 from cqs.kernels.numba_scores import offsets_of
+from cqs.kernels.numba_seen import BlockTables
 from cqs.kernels.numba_tables import Tables
 from cqs.schedule.scratch import BACKWARD_SHARES, MOST_HEAD_SUMS, MOST_ITEMS
 from cqs.schedule.task import even_cuts
@@ -83,10 +84,15 @@ class _ShortHeads:
         return first if isinstance(first, Tables) and len(first.blocks) == len(self.call.blocks) else None
 
     @lazy_property
+    def _tables(self) -> BlockTables:
+        """Limits of a table of several masks. All threads share it, so it may be larger than those of single heads."""
+        return replace(self.call.tables, most_bytes=self.call.block_bytes // 4)
+
+    @lazy_property
     def _masks_together(self) -> int:
         """Number of masks that share a table."""
         call, n_blocks = self.call, len(self.call.blocks)
-        return min(call.variation.masks_together(call.tables, n_blocks), MOST_ITEMS // n_blocks)
+        return min(call.variation.masks_together(self._tables, n_blocks), MOST_ITEMS // n_blocks)
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
@@ -113,7 +119,7 @@ class _ShortHeads:
         for cut in even_cuts(len(masks), max(min(self._masks_together, MOST_ITEMS // heads.shape[1]), 1)):
             items = items_of(heads[cut.start : cut.stop].reshape(-1, 4), n_blocks)
             items[:, 4:6] += np.arange(len(cut)).repeat(heads.shape[1])[:, None] * n_blocks
-            yield items, call.variation.table(masks[cut.start : cut.stop], call.tables, call.blocks)
+            yield items, call.variation.table(masks[cut.start : cut.stop], self._tables, call.blocks)
 
     def _heads(self, items: Integers) -> Integers:
         """Return the index of each item's first head into the `(*B, H)` of the call."""

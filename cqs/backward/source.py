@@ -1,6 +1,5 @@
 """Inputs of the backward pass: the inputs of attention, its output, and the gradient of the output."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from cqs.backend.arrays import dtype_of, namespace_of, row_dots
@@ -10,7 +9,7 @@ from cqs.kernels import KeyChunk
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock
 from cqs.sources import Input, InputSource
-from cqs.types import Array, DType, Namespace
+from cqs.types import Array, Namespace
 
 __all__ = ["GradientSource", "check_dlse", "defined_dlse"]
 
@@ -47,8 +46,6 @@ class GradientSource:
         The log-sum-exp, in the accumulator dtype.
     dlse : Input, `(*B, H, T, 1)`, optional
         The gradient of the log-sum-exp, if the loss depends on it.
-    dots : function
-        Function that computes dot products of rows; see `cqs.backend.arrays.row_dots`.
     """
 
     problem: AttentionProblem
@@ -57,7 +54,6 @@ class GradientSource:
     dout: Input
     lse: Input
     dlse: Input | None = None
-    dots: Callable[[Array, Array, DType], Array] = row_dots
 
     def rows(self, group: Group, heads: HeadBlock | None = None) -> QueryRows:
         """Return the rows of some queries, and compute their delta, the dot product of output and output gradient.
@@ -71,7 +67,7 @@ class GradientSource:
         )
         xp = namespace_of(dout=dout)
         dtype = dtype_of(xp, self.problem.accumulator_dtype)
-        delta = self.dots(dout, out, dtype)
+        delta = row_dots(dout, out, dtype)
         if self.dlse is not None:
             dlse = self.dlse.read(lead, group.start, group.stop)
             delta = delta - defined_dlse(xp, dlse, lse)[..., 0]

@@ -93,8 +93,9 @@ def _loaded(name: str) -> ModuleType:
     with install_listener("numba:compile", announcer):
         module = import_module(name)
         if announcer.has_compiled:  # compile what merges and rounds results, too, so that nobody has to wait twice
-            for other in ("merging", "rows"):
-                import_module(f"{name.rpartition('.')[0]}.{other}")
+            import_module(f"{name.rpartition('.')[0]}.merging")
+            if name.startswith(f"{_PACKAGES['float32']}."):
+                import_module(f"{_PACKAGES['float32']}.narrowing")
         return module
 
 

@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.errors import OptionError
-from cqs.kernels import blockwise, cudnn, gemm, numba, numba_rows, numpy_threads, reference
+from cqs.kernels import blockwise, cudnn, gemm, numba, numba_narrowing, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
 from cqs.partial import Merge, merge_into
 from cqs.types import Array, Namespace
@@ -54,7 +54,7 @@ cudnn_attend = partial(cudnn.attend, other=gemm.attend)
 # In order of preference for kernel="auto". A new kernel for GPUs also needs entries in `Setting.is_for_gpu`,
 # `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`.
 _TABLE = (
-    Kernel("numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba.merge_into, numba_rows.round_into),
+    Kernel("numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba.merge_into, numba_narrowing.round_into),
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
     Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal),  # float16 and bfloat16 only
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores

@@ -231,6 +231,10 @@ class Documents(Mask):
             start, stop = first, np.clip(after, start, stop)
         return np.stack([start, stop], axis=-1)
 
+    def spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the `edges`, between which each query sees all keys."""
+        return np.minimum(np.maximum(self.edges(queries).T, cols.start), cols.stop)
+
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the keys of the documents that contain the queries, up to the last that is seen. O(log n)."""
         if not self.is_shared:

@@ -1,7 +1,4 @@
-"""Passes over whole arrays before and after the loops: dot products of rows, and rounding to 16 bits.
-
-Arrays are given by their places, `(batch, 6)`; see `cqs.kernels.numba_tables.places`.
-"""
+"""Rounding results from float32 to 16 bits."""
 
 import numpy as np
 from llvmlite import ir
@@ -10,43 +7,16 @@ from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba_tables import FLOAT16
 
-from .number import ITEM, REAL, as_real
-from .reading import address_of, copy_row, padded
-from .vectors import HAS_FLOAT16, LANES, compiled, load, pointer, spread, store
+from .vectors import HAS_FLOAT16, LANES, compiled, pointer
 
-__all__ = ["HAS_FLOAT16", "dot_rows", "round_rows"]
+__all__ = ["HAS_FLOAT16", "round_rows"]
 
-_ZERO, _ONE = as_real(0), as_real(1)
-_PART = 8 * LANES  # numbers per partial sum: short sums, and short sums of those, are more accurate
 _SINGLE, _HALF = 4, 2  # bytes
 
 
 @register_jitable
 def _row_at(place, head, row):
     return place[0] + head * place[1] + row * place[2]
-
-
-@compiled(void(int64[:, ::1], int64[:, ::1], REAL[:, :, ::1]))
-def dot_rows(a, b, dots):
-    """Write the dot products of the rows of two arrays of any dtypes and strides to `dots`, `(batch, H, T)`."""
-    room, width = np.empty((2, _PART), as_real), a[0, 5]
-    of_a, of_b = address_of(room), address_of(room[1])
-    for entry, head, row in np.ndindex(dots.shape):
-        x, y, total = _row_at(a[entry], head, row), _row_at(b[entry], head, row), spread(_ZERO)
-        for first in range(0, width, _PART):
-            n, part = min(_PART, width - first), spread(_ZERO)
-            copy_row(x + first * a[entry, 3], a[entry, 3], a[entry, 4], n, _ONE, of_a, padded(n))
-            copy_row(y + first * b[entry, 3], b[entry, 3], b[entry, 4], n, _ONE, of_b, padded(n))
-            for offset in range(0, n * ITEM, LANES * ITEM):
-                part = part + load(of_a + offset) * load(of_b + offset)
-            total = total + part
-        store(total, of_a)
-        n = LANES
-        while n > 1:  # pairwise
-            n //= 2
-            for i in range(n):
-                room[0, i] += room[0, n + i]
-        dots[entry, head, row] = room[0, 0]
 
 
 def _rounding(n):
@@ -81,7 +51,10 @@ _round_vector, _round_number = _rounding(LANES), _rounding(1)
 
 @compiled(void(int64[:, ::1], int64[:, ::1], int64, int64))
 def round_rows(sources, targets, n_heads, n_rows):
-    """Round contiguous rows of float32 to contiguous rows of bfloat16, or of float16 if `HAS_FLOAT16`."""
+    """Round contiguous rows of float32 to contiguous rows of bfloat16, or of float16 if `HAS_FLOAT16`.
+
+    Both arrays are given by their places, `(batch, 6)`; see `cqs.kernels.numba_tables.places`.
+    """
     kind, width = targets[0, 4], targets[0, 5]
     whole = width // LANES * LANES
     for entry, head, row in np.ndindex((len(sources), n_heads, n_rows)):

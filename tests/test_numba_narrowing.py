@@ -1,4 +1,4 @@
-"""Compiled passes over rows: they round as NumPy does, and their dot products are accurate for any strides."""
+"""Compiled code rounds results to 16 bits as NumPy does."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ import pytest
 
 import cqs
 from cqs.kernels import numba_modules
-from cqs.kernels.numba_rows import round_into, row_dots
+from cqs.kernels.numba_narrowing import round_into
 
 pytestmark = pytest.mark.skipif(numba_modules.missing() is not None, reason="Numba is not installed")
 
@@ -50,13 +50,3 @@ def test_outputs_of_16_bits_are_the_rounded_sums(dtype: Any, workers: int, order
     wide = cqs.attention(q, k, v, workers=workers, out=np.empty(q.shape, np.float32))
     out = cqs.attention(q, k, v, workers=workers, out=np.empty(q.shape, dtype, order))
     assert out.tobytes() == wide.astype(dtype).tobytes()
-
-
-@pytest.mark.parametrize("width", [0, 1, 15, 64, 200, 4096])
-@pytest.mark.parametrize(("dtype", "wide"), [*((x, np.float32) for x in (*HALVES, np.float32)), (np.float64,) * 2])
-def test_dot_products_are_accurate_and_do_not_depend_on_strides(dtype: Any, wide: Any, width: int) -> None:
-    a, b = RNG.random((2, 3, 4, width)).astype(dtype), RNG.random((2, 3, 4, width)).astype(wide)
-    dots = row_dots(a, b, wide)
-    expected = (a.astype(wide).astype(np.longdouble) * b).sum(axis=-1)
-    np.testing.assert_allclose(dots, expected, rtol=2 * np.finfo(wide).eps)
-    assert row_dots(np.asfortranarray(a), b[..., ::-1].copy()[..., ::-1], wide).tobytes() == dots.tobytes()
