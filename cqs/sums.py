@@ -58,14 +58,18 @@ class OutputSums:
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
         """Yield all rows at once."""
-        begun, first = self._begun.pop(heads, {}), rows.start
-        for start in (*sorted(start for start in begun if start in rows), rows.stop):
-            if first < start:
-                self._rows(heads, range(first, start)).out[...] = 0
-            first = begun.pop(start) if start < rows.stop else start
-        if begun:
-            self._begun[heads] = begun
+        begun, first = self._begun.get(heads, {}), rows.start
+        for start in sorted(start for start in begun if start in rows):
+            self._clear(heads, range(first, start))
+            first = begun.pop(start)
+        self._clear(heads, range(first, rows.stop))
+        if not begun:
+            self._begun.pop(heads, None)
         yield rows, self._rows(heads, rows), 0
+
+    def _clear(self, heads: HeadBlock | None, rows: range) -> None:
+        if rows:
+            self._rows(heads, rows).out[...] = 0
 
     def _rows(self, heads: HeadBlock | None, rows: range) -> Partial:
         lead = (...,) if heads is None else heads.of_queries

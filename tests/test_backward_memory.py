@@ -17,6 +17,7 @@ import cqs
 from cqs.backward.budget import BackwardCandidate
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError, OptionError
+from cqs.masks import KeyLengths, Random
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact_gradients
@@ -122,6 +123,25 @@ def test_not_much_more_is_projected_than_held(shapes: list[tuple[int, ...]], opt
         cqs.attention_backward(dout, q, k, v, q, lse, **options)
         peak = tracemalloc.get_traced_memory()[1]
     assert 0.4 * chosen[0].projected_bytes() < peak <= chosen[0].projected_bytes()
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"),
+    [
+        ((20000, 1, 1, 1), {}),
+        ((5000, 8, 1, 1), {"bias": ALiBi.standard(8)}),
+        ((10000, 1, 2, 1), {"mask": KeyLengths(np.arange(10000) % 2 + 1)}),
+        ((5000, 8, 2, 1), {"mask": Random(0.9)}),
+        ((2000, 8, 2, 1), {"mask": np.ones((2000, 8, 1, 1), bool) & np.tri(2, dtype=bool)}),
+    ],
+    ids=["no mask", "slopes", "lengths", "dropout", "arrays"],
+)
+def test_tables_of_very_many_small_heads_are_projected(shape: tuple[int, ...], options: dict[str, Any]) -> None:
+    x, lse = np.ones(shape, np.float32), np.ones(shape[:-1], np.float32)
+    with plans() as chosen, tracing():
+        cqs.attention_backward(x, x, x, x, x, lse, **options, engine=LocalEngine(1), memory="1 GiB")
+        peak = tracemalloc.get_traced_memory()[1]
+    assert peak <= chosen[0].projected_bytes()
 
 
 @pytest.mark.parametrize("lead", [(8,), (1,)], ids=str)

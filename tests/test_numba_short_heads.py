@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from test_numba_entries import BIASES, MASKS, inputs
 
 import cqs
-from cqs.backward import numba, numba_heads, per_head
+from cqs.backward import numba, per_head, short_heads
 from cqs.engines import LocalEngine
 from cqs.kernels import numba_modules
 from cqs.masks import KeyLengths, Random
@@ -45,7 +45,7 @@ def shared(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     answers: list[bool] = []
 
     def spy(*args: Any, **options: Any) -> Any:
-        dq = numba_heads.differentiate_short_heads(*args, **options)
+        dq = short_heads.differentiate_short_heads(*args, **options)
         answers.append(dq is not None)
         return dq
 
@@ -72,7 +72,7 @@ def test_gradients_of_biases_share_calls(bias: str, kind: str | None, workers: i
 
 def test_a_call_of_the_loops_serves_many_heads(monkeypatch: pytest.MonkeyPatch) -> None:
     n_items, loop = [], numba.Call.loop
-    monkeypatch.setattr(numba.Call, "loop", lambda call, items, *x: n_items.append(len(items)) or loop(call, items, *x))
+    monkeypatch.setattr(numba.Call, "loop", lambda *x, **options: n_items.append(len(x[1])) or loop(*x, **options))
     mask = KeyLengths(RNG.integers(1, 21, 32)) & Random(0.9)
     check(inputs(32, 6, 3, 20, 20), {"engine": LocalEngine(1)}, mask=mask, bias=ALiBi.standard(6))
     assert n_items == [32 * 6]
@@ -85,20 +85,27 @@ ALIGNED = [kind for kind in MASKS if kind != "documents"]  # under which biases 
 def test_bits_do_not_depend_on_threads(data: st.DataObject, kind: str, bias: str, is_finite: bool) -> None:
     B, T, S = (data.draw(st.integers(least, most)) for least, most in ((4, 9), (1, 70), (1, 70)))
     arrays = inputs(B, 4, data.draw(st.sampled_from([1, 2, 4])), T, S)
-    options = {"mask": MASKS[kind](B, T, S) & KeyLengths(S - 1), "bias": TRAINED[bias](B, 4, T, S)}
-    if not is_finite:  # array code computes these heads, if a block reads the hidden key
-        arrays[2][::2, 0, -1] = np.nan
+    options = {"mask": MASKS[kind](B, T, S), "bias": TRAINED[bias](B, 4, T, S)}
+    if not is_finite:  # array code computes these heads, since their blocks read the hidden key
+        options["mask"] &= (np.arange(S) != S // 2)[None]
+        arrays[2][::2, 0, S // 2] = np.nan
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(call_shape, "SHARED_FLOPS", 0)
-        patch.setattr(numba_heads, "MOST_ITEMS", data.draw(st.sampled_from([7, 2048])))
-        patch.setattr(numba_heads, "MOST_WORK", data.draw(st.sampled_from([1, 1 << 33])))
+        patch.setattr(short_heads, "MOST_ITEMS", data.draw(st.sampled_from([7, 2048])))
+        patch.setattr(short_heads, "MOST_WORK", data.draw(st.sampled_from([1, 1 << 33])))
         ways = [{"workers": 1, "engine": LocalEngine(n), "return_dbias": True} for n in (1, 2, 5)]
         bits = {tuple(x.tobytes() for x in gradients(arrays, how, **options)[1]) for how in ways}
     assert len(bits) == 1
 
 
 @pytest.mark.parametrize("bias", TRAINED)
-def test_hidden_values_that_are_not_finite_spoil_no_gradient(bias: str, shared: list[bool]) -> None:
+@pytest.mark.parametrize("are_short", [True, False])
+def test_hidden_values_that_are_not_finite_spoil_no_gradient(
+    bias: str, are_short: bool, shared: list[bool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    careful, differentiate = [], numba.differentiate
+    monkeypatch.setattr(numba, "differentiate", lambda *x, **options: careful.append(1) or differentiate(*x, **options))
+    monkeypatch.setattr(short_heads, "_MOST_SHORT_PAIRS", 30 * 40 * are_short)
     q, k, v = inputs(6, 4, 2, 30, 40)
     seen = RNG.random((6, 1, 30, 40)) < 0.7
     seen[..., 20] = False
@@ -107,7 +114,8 @@ def test_hidden_values_that_are_not_finite_spoil_no_gradient(bias: str, shared: 
     spoilt[::2, 1, 20] = np.nan
     dout, found = gradients([q, k, spoilt], {"return_dbias": True}, **options)
     assert_exact_gradients(found, dout, q, k, v, **options)
-    assert shared == [True]
+    assert shared == [are_short]
+    assert len(careful) == 3 * 2  # the query heads of the spoilt values, and no others
 
 
 def test_entries_may_have_several_axes(shared: list[bool]) -> None:

@@ -27,6 +27,7 @@ from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.types import Array, DType, Namespace
 
 __all__ = [
+    "can_adopt",
     "can_replace",
     "dtype_of",
     "is_cupy",
@@ -39,7 +40,6 @@ __all__ = [
     "namespace_of",
     "on_host",
     "overlaps_itself",
-    "owns_memory",
     "plain_arithmetic",
     "refuse_gradients",
     "row_dots",
@@ -181,12 +181,12 @@ def is_writeable(array: Array) -> bool:
 
 def can_replace(array: Array, rows: Array) -> bool:
     """Whether rows may replace an array: both are NumPy arrays of the same layout, and the rows own their memory."""
-    if not (isinstance(array, np.ndarray) and owns_memory(rows)):
+    if not (isinstance(array, np.ndarray) and can_adopt(rows)):
         return False
     return bool(rows.shape == array.shape and rows.dtype == array.dtype and rows.strides == array.strides)
 
 
-def owns_memory(array: Array) -> bool:
+def can_adopt(array: Array) -> bool:
     """Whether this is a writeable NumPy array in C order, which keeps no other memory alive than its own."""
     if not isinstance(array, np.ndarray):
         return False

@@ -4,13 +4,13 @@ from functools import partial
 
 import numpy as np
 
-from cqs.backend.arrays import dtype_of, namespace_of, owns_memory, plain_arithmetic
+from cqs.backend.arrays import can_adopt, dtype_of, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.worker import GradientResult
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
-from cqs.problem import AttentionProblem
+from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import HeadBlock, Plan
 from cqs.score_mod_gradients import added
 from cqs.scores import Relative, numbers_of
@@ -87,8 +87,8 @@ class GradientAdder:
 
     def _sum(self, result: GradientResult) -> None:
         parts = [*result.queries, *(x for chunk in result.keys for x in chunk)]
-        is_whole = [tuple(x.shape) for x in parts] == list(self._plan.problem.input_shapes.values())
-        if len(self._plan) == 1 and is_whole and all(map(owns_memory, parts)):
+        whole = [(shape, self._plan.problem.accumulator_dtype) for shape in self._plan.problem.input_shapes.values()]
+        if len(self._plan) == 1 and [(x.shape, dtype_name(x)) for x in parts] == whole and all(map(can_adopt, parts)):
             self._sums = Gradients(*parts)  # saves a pass, and the memory of the sums
         else:
             self._sum_rows(result)

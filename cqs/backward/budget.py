@@ -14,7 +14,7 @@ from cqs.schedule import Grain, Plan, Scheduler, Setting
 from cqs.schedule.budget import cover_size, format_bytes_up, head_choices, settings_within, worker_choices
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.memory import objects_bytes
-from cqs.schedule.scratch import BACKWARD_SHARES, backward_bytes, blockwise_block, mask_bytes
+from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import bounded_sizes
 from cqs.sources import Input, cached_bytes
@@ -28,6 +28,7 @@ _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
 _FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s, bytes/s and s/task of a thread
+_HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -74,8 +75,6 @@ class BackwardCandidate:
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
         result = (keys + sizes.query_rows * call.n_heads * p.width) * a
-        if self.n_tasks == 1 and self._is_compiled and p.mask.hides_nothing:
-            result = 0  # it has all rows and keys, and becomes the gradients
         beside = 0
         if self.bias is not None:
             strips = 2 * size * size if self.strategy == "cqs" else 1  # at most, as work is balanced
@@ -84,15 +83,13 @@ class BackwardCandidate:
             # the result of a single task becomes the gradient itself
             result += self.bias.most_of_task(*of_task) * a if self.n_tasks > 1 else 0
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
-        # joined queries, outputs and output gradients, and the products that are summed up to delta
-        joined = rows * (p.width + 5 * p.value_width + 6) * a
         shares = (BACKWARD_SHARES - 1) * keys * a if n_kv < BACKWARD_SHARES and call.is_shared else 0
         if call.batch > 1 and (setting.changes_scores or not p.mask.is_shared):
             # gradients of the entries that are computed at the same time
             n_entries = min(max(setting.threads, setting.in_flight), call.batch)
             shares = (BACKWARD_SHARES - 1) * keys * a if call.kv_heads < BACKWARD_SHARES else 0
             shares = (shares + rows * p.width * a) * n_entries // call.batch
-        at_once = result + read + joined + shares + setting.read_bytes
+        at_once = result + read + self._of_rows_and_heads(call, rows) + shares + setting.read_bytes
         waiting = result * in_flight if in_flight > 1 else 0
         scratch = max(setting.threads, setting.in_flight) * (self._scratch_bytes(call) + beside)
         objects = _BASE_BYTES + objects_bytes(setting, in_flight, sizes)
@@ -121,6 +118,14 @@ class BackwardCandidate:
         flops *= 2.5 * (1 if self._is_compiled else _SLOW[grain.block_bytes])
         moved = 3 * share * sum(map(prod, p.input_shapes.values())) * 4
         return flops / (_FLOPS * at_once) + n_tasks * _TASK_SECONDS / at_once + moved / _BYTES
+
+    def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
+        """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""
+        numbers = n_rows * (call.width + 5 * call.value_width)  # joined rows, and the products that delta sums up
+        if self._is_compiled and self.workers == 1:  # nothing is joined, and NumPy multiplies some rows at a time
+            numbers = min(numbers, 2 * max(MERGE_BLOCK, call.n_heads * call.value_width))
+        tables = _HEAD_BYTES * call.n_heads + _ENTRY_BYTES * call.batch * (1 + min(call.n_chunks, call.n_keys))
+        return (numbers + 6 * n_rows) * call.itemsize + tables
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""

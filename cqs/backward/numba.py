@@ -37,9 +37,11 @@ from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
 
 __all__ = [
-    "MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "Part", "differentiate_compiled", "is_computed", "items_of",
+    "BIAS", "BLOCKS", "MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "Part", "differentiate_compiled",
+    "is_supported", "items_of",
 ]  # fmt: skip
 
+BLOCKS, BIAS = slice(4, 6), 6  # columns of items, after those of their heads; see `items_of`
 MOST_SUMMED = 4096  # queries per partial sum: short sums, and short sums of those, are more accurate
 MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
@@ -66,7 +68,7 @@ def differentiate_compiled(
     holds the gradients of the keys of one head and about 2 MiB. With fewer than four key heads, there are also the sums
     of up to three more shares.
     """
-    if not is_computed(rows, scale, region):
+    if not is_supported(rows, scale, region):
         return differentiate_heads(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
@@ -75,7 +77,7 @@ def differentiate_compiled(
     return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
 
 
-def is_computed(rows: QueryRows, scale: float, region: Region) -> bool:
+def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
     """Return whether the compiled loops support a call, given the region of one head."""
     dtype, is_empty = DTYPES[dtype_name(rows.q)].accumulator, 0 in (*rows.q.shape, *rows.dout.shape)
     return not is_empty and can_scale(scale, dtype) and is_compiled(region) and compiled("backward", dtype) is not None
@@ -84,7 +86,7 @@ def is_computed(rows: QueryRows, scale: float, region: Region) -> bool:
 def items_of(heads: Integers, n_blocks: int) -> Integers:
     """Return items of the loops, `(n, 7)`, for heads `(n, 4)` that each compute the first blocks of a table."""
     items = np.zeros((len(heads), 7), np.int64)
-    items[:, :4], items[:, 5] = heads, n_blocks
+    items[:, :4], items[:, BLOCKS] = heads, (0, n_blocks)
     return items
 
 
@@ -300,15 +302,16 @@ class Call:
         bias_sums: Array | None,
         share: int = 0,
         when: tuple[bool, bool] = (True, True),
+        is_buffer: bool = False,
     ) -> Booleans:
         """Run `cqs.kernels.compiled.backward.differentiate`, and return which items have finite gradients.
 
-        `when` says whether the table has the first blocks of the items, and the last. If the items have parts of the
-        gradient of a bias, `bias_sums` is a buffer for one of them.
+        `when` says whether the table has the first blocks of the items, and the last. `is_buffer` says whether
+        `bias_sums` is a buffer for one head, which is added to the address in column `BIAS` of each item that is fit.
         """
         raise_if_stopped()
         loops, is_fit, shape = compiled("backward", self.dtype), np.ones(len(items), bool), self.shape
-        assert loops is not None  # `is_computed` has checked
+        assert loops is not None  # `is_supported` has checked
         sizes = [
             *loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width),
             *(shape.n_keys * loops.padded(width) for width in (shape.width, shape.value_width)),
@@ -320,7 +323,7 @@ class Call:
             table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
             tuple(room), (dk, dv), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
-            bias_sums.reshape(-1) if bias_sums is not None and items[0, 6] else dk[:0],
+            bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
         )  # fmt: skip
         return is_fit
 

@@ -12,7 +12,7 @@ from cqs.backend.threads import Workspace, compute_threads
 from cqs.backward.heads import Differentiate, rows_of_head
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
-from cqs.backward.numba_heads import differentiate_short_heads
+from cqs.backward.short_heads import differentiate_short_heads
 from cqs.kernels import KeyChunk, Region
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array
@@ -35,13 +35,13 @@ def differentiate_per_head(
 ) -> Array:
     """Call `kernel` once if possible, else once per batch entry or head, with its own mask and scores.
 
-    One call is enough if all heads share mask and scores, and no gradient of a bias is requested. `first` is the batch
-    entry and head, within the problem, of the first head of `rows`.
+    One call is enough if all heads share mask and scores, and no gradient of a bias is requested. Short heads also
+    share a call of the compiled loops. `first` is the batch entry and head, in the problem, of the first of `rows`.
 
     The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.
     """
-    (entry, first_head), (*batch, H, _, _) = first, rows.q.shape
+    (entry, first_head), batch = first, rows.q.shape[:-3]
     if region.is_shared and bias_sums is None:
         region = region.at((0,) * (len(entry) + len(batch) + 1))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
@@ -52,11 +52,25 @@ def differentiate_per_head(
         )  # fmt: skip
         if together is not None:
             return together
+    kernel_of_part = partial(kernel, scale=scale, block_bytes=block_bytes)
     if prod(region.lead[-1:]) == 1 and bias_sums is None:
         regions = {b: region.at((*entry, *b, first_head)) for b in np.ndindex(*batch)}
-        entry_kernel = partial(kernel, scale=scale, block_bytes=block_bytes)
-        return _differentiate_entries(entry_kernel, rows, chunks, gradients, regions, threads)
-    G = chunks[0].k.shape[-3]
+        return _differentiate_entries(kernel_of_part, rows, chunks, gradients, regions, threads)
+    return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, first, bias_sums, threads)
+
+
+def _differentiate_heads(
+    kernel: Callable[..., Array],
+    rows: QueryRows,
+    chunks: Sequence[KeyChunk],
+    gradients: Sequence[KeyChunk],
+    region: Region,
+    first: tuple[tuple[int, ...], int],
+    bias_sums: Array | None,
+    threads: int,
+) -> Array:
+    """Call `kernel` once for each head, with one thread each."""
+    (entry, first_head), (*batch, H, _, _), G = first, rows.q.shape, chunks[0].k.shape[-3]
     xp = namespace_of(q=rows.q)
     dq = xp.empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
     differs = [n > 1 for n in ((*batch, H) if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
@@ -79,8 +93,8 @@ def differentiate_per_head(
             # kept apart from other heads: if results are not finite, their rows are reset and computed again
             head_sums = sums if is_alone or sums is None else xp.zeros_like(sums)
             dq[(*head, ...)] = kernel(
-                rows_of_head(rows, head), head_chunks, head_gradients, scale=scale, block_bytes=block_bytes,
-                region=region.at((*entry, *b, first_head + h)), bias_sums=head_sums,
+                rows_of_head(rows, head), head_chunks, head_gradients, bias_sums=head_sums,
+                region=region.at((*entry, *b, first_head + h)),
             )  # fmt: skip
             if sums is not None and head_sums is not sums:
                 sums[...] += head_sums

@@ -6,7 +6,9 @@ caches, keys and values are prefetched, and the GIL is released. On processors w
 AMX, which is as exact and takes at most half of the time.
 """
 
+import threading
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from math import copysign, e, frexp, log2
@@ -212,18 +214,22 @@ class _Call:
         )
 
     @lazy_property
-    def _last_plain(self) -> dict[tuple[int, int], numpy_threads.Call]:
-        """Holds the last call of `plain`, by its batch entry and head."""
+    def _last_plain(self) -> dict[int, tuple[tuple[int, int], numpy_threads.Call]]:
+        """Holds the last call of `plain` with its batch entry and head, for each thread."""
         return {}
 
+    @lazy_property
+    def _one_at_a_time(self) -> threading.Lock:
+        """Lock for small blocks of the NumPy kernel. Two threads would take twice as long, waiting for the GIL."""
+        return threading.Lock()
+
     def _plain_of(self, entry: int, head: int) -> numpy_threads.Call:
-        """Return `plain`, and keep it for the next blocks of the same head."""
-        place = (entry, head) if self.cut.variation.entries else (0, 0)
-        call = self._last_plain.get(place)
-        if call is None:
-            self._last_plain.clear()
-            call = self._last_plain[place] = self.plain(*place)
-        return call
+        """Return `plain`, and keep it for the next blocks with the same mask and scores."""
+        variation, thread = self.cut.variation, threading.get_ident()
+        place = entry if variation.entries else 0, 0 if variation.are_alike else head
+        if thread not in self._last_plain or self._last_plain[thread][0] != place:
+            self._last_plain[thread] = place, self.plain(*place)
+        return self._last_plain[thread][1]
 
     def computed(self, threads: int) -> Partial:
         """Compute the result."""
@@ -291,9 +297,10 @@ class _Call:
             advance(rounds.n_taken / (len(self.cut.heads) * len(self.cut.blocks)))
         if np.count_nonzero(is_left):  # faster than `any`
             work.clear()
-            for entry, kv_head, head, n_heads, block in round_.items[is_left].tolist():
+            for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
                 rows = range(*table.blocks[block, :2].tolist())
-                self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
+                with self._one_at_a_time if len(rows) * self.cut.shape.n_keys <= _FEW else nullcontext():
+                    self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
             work.clear()
 
     def _loop(self, round_: Round, is_left: Booleans, work: Workspace) -> None:

@@ -7,6 +7,7 @@ call even if they differ. Each has its own bias, slope and random pairs, and a t
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import prod
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,7 +29,17 @@ __all__ = ["Index", "Variation"]
 
 Index = tuple[int, ...]  # of a head, into `(*B, H)`
 
-_MOST_PAIRS = 4 * MOST_PAIRS  # of a mask that is evaluated as a whole; a larger one is worth a call of its own
+_MOST_EVALUATED = 4 * MOST_PAIRS  # of a mask that is evaluated as a whole; a larger one is worth a call of its own
+_MOST_OF_BLOCKS = MOST_PAIRS // 2  # the same for a block-sparse mask, whose own call would skip most pairs
+
+
+class _Parts(NamedTuple):
+    """The parts of the mask of a `Variation`; see its properties."""
+
+    tabled: Region
+    random: RandomPairs | None
+    hidden_keys: Booleans
+    masks: Sequence[Index]
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +61,7 @@ class Variation:
     n_heads: int
 
     @lazy_property
-    def _parts(self) -> tuple[Region, RandomPairs | None, Booleans, Sequence[Index]]:
+    def _parts(self) -> _Parts:
         region, random = without_random_pairs(self.region)
         mask, masks = region.mask, self.entries
         if masks and prod(mask.lead[-1:]) > 1:
@@ -58,22 +69,22 @@ class Variation:
         if masks and (len(masks) == 1 or prod(mask.lead) == 1):
             region, masks = replace(region, mask=mask.at(masks[0])), ()
         region, hidden_keys = without_hidden_keys(region)
-        return region, random, hidden_keys, masks
+        return _Parts(region, random, hidden_keys, masks)
 
     @property
     def tabled(self) -> Region:
         """The region that tables describe: without random pairs and `hidden_keys`, which the loops apply."""
-        return self._parts[0]
+        return self._parts.tabled
 
     @property
     def hidden_keys(self) -> Booleans:
         """Which keys are hidden from all rows; empty if none are."""
-        return self._parts[2]
+        return self._parts.hidden_keys
 
     @property
     def masks(self) -> Sequence[Index]:
         """For each mask of `tabled`, the first of the consecutive heads that have it. Empty if all have the same."""
-        return self._parts[3]
+        return self._parts.masks
 
     @property
     def common(self) -> Region:
@@ -100,7 +111,7 @@ class Variation:
         if self.entries:
             heads = np.array(self.entries, np.int64).repeat(self.n_heads, axis=0)
             heads[:, -1] += np.tile(np.arange(self.n_heads), len(self.entries))
-        return changes_of(self.tabled, self._parts[1], heads, factor)
+        return changes_of(self.tabled, self._parts.random, heads, factor)
 
     def masks_together(self, tables: BlockTables, n_blocks: int) -> int:
         """Return how many of `masks` fit in one table within the limits of `tables`; 0 if not even one does."""
@@ -109,7 +120,8 @@ class Variation:
             return 0
         if region.mask.has_spans:
             return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)
-        if region.n_rows * region.n_columns > _MOST_PAIRS or region.n_columns > self._evaluated_together(tables):
+        most_pairs = _MOST_OF_BLOCKS if region.mask.query_step else _MOST_EVALUATED
+        if region.n_rows * region.n_columns > most_pairs or region.n_columns > self._evaluated_together(tables):
             return 0
         return tables.most_bytes // bytes_of_pairs(region, n_blocks)
 

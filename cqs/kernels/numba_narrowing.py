@@ -11,7 +11,7 @@ __all__ = ["round_into"]
 
 
 def round_into(out: Array, numbers: Array) -> bool:
-    """Round float32 numbers `(*B, H, T, E)` into a 16-bit array of that shape, as NumPy does.
+    """Round float32 numbers `(*B, H, T, E)` into a 16-bit array of that shape, as NumPy does, but for the bits of NaN.
 
     Return False, and leave `out` as it is, if the compiled code does not support these arrays.
     """

@@ -33,7 +33,7 @@ def table_of_pairs(region: Region, masks: Sequence[Mask], blocks: Sequence[range
     flags = np.empty((len(masks), places[-1]), bool)
     some, every = np.empty((2, len(masks), len(blocks), n_columns), bool)  # whether some row sees a key, and every row
     for n, rows in enumerate(blocks):
-        hidden = flags[:, places[n] : places[n + 1]].reshape(len(masks), n_columns, len(rows))
+        hidden = flags[:, places[n] : places[n + 1]].reshape((len(masks), n_columns, len(rows)), copy=False)
         _evaluate(region, masks, rows, max(most_pairs // max(n_columns, 1), 1), hidden)
         some[:, n], every[:, n] = ~hidden.all(axis=2), ~hidden.any(axis=2)
     starts = list(accumulate(map(len, region.keys), initial=0))

@@ -29,11 +29,11 @@ class Change(NamedTuple):
     factor: np.floating  # turns products into scores
     cap: np.floating  # soft cap; 0 for none
     slope: np.floating  # ALiBi slope, which is multiplied by the distance of query and key; 0 for none
-    offset: int  # position of the first query minus that of the first key, in tokens
-    bias: int  # address of the bias of the first query and key; 0 for none
-    bias_row: int  # stride between queries in bytes; 0 if they share a bias
-    bias_item: int  # stride between keys in bytes; 0 if they share a bias
-    bias_kind: int  # dtype code of the bias
+    offset: int = 0  # position of the first query minus that of the first key, in tokens
+    bias: int = 0  # address of the bias of the first query and key; 0 for none
+    bias_row: int = 0  # stride between queries in bytes; 0 if they share a bias
+    bias_item: int = 0  # stride between keys in bytes; 0 if they share a bias
+    bias_kind: int = 0  # dtype code of the bias
     state: int = 0  # of a random mask; see `RandomPairs.states`
     first_hash: int = 0  # the range of hashes that it hides, which is empty without one
     end_hash: int = 0
@@ -64,7 +64,7 @@ class Changes(NamedTuple):
 def no_changes(dtype: np.dtype[np.floating]) -> Changes:
     """Return the `Changes` that leave scores of this dtype as they are."""
     real = dtype.type
-    change = Change(False, real(1), real(0), real(0), 0, 0, 0, 0, 0)
+    change = Change(False, real(1), real(0), real(0))
     return Changes(tuple(change), np.empty((0, 2), np.int64), np.empty(0, real), np.empty(0, np.int64))
 
 
@@ -132,7 +132,7 @@ def offsets_of(array: npt.NDArray[np.floating], n_axes: int, heads: Integers) ->
 def _change_of(scores: Scores, factor: np.floating) -> Change:
     """Return the changes of the scores of one head."""
     real = type(factor)
-    capped = Change(True, factor, real(scores.softcap or 0), real(0), 0, 0, 0, 0, 0)
+    capped = Change(True, factor, real(scores.softcap or 0), real(0))
     bias = scores.bias
     if bias is None:
         return capped

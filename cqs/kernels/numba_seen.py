@@ -99,7 +99,7 @@ class BlockTables:
 
     @property
     def takes_all_keys(self) -> bool:
-        """Whether the runs of keys are the chunks, and all of them fit in one table."""
+        """Whether the runs of keys are the chunks, and there are at most `most_keys` keys."""
         return [len(keys) for keys in self.region.keys] == list(self.sizes) and self.region.n_columns <= self.most_keys
 
     @property

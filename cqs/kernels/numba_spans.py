@@ -26,7 +26,7 @@ def table_of_spans(
     most_keys: int,
     entries: Sequence[tuple[int, ...]] = (),
 ) -> Tables | None:
-    """Return the table of what blocks of rows see, in each of the batch entries if there are any; see `Region.spans`.
+    """Return the table of what blocks of rows see, under the mask of each of `entries`; see `Region.spans`.
 
     Returns None if a row sees keys of a run that are not contiguous, if a block sees more than `most_keys` keys, or if
     the runs of keys are not the chunks, whose sizes are `sizes`.

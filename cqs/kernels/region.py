@@ -256,7 +256,7 @@ class Region:
 
         They are counted from the first key of the run, and are equal if the row sees none of it. Returns None if a row
         sees keys that are not contiguous, or if the mask can only be evaluated pair by pair. If the mask differs
-        between batch entries, `entries` are their indices into `(*B, H)`, and their rows follow each other.
+        between batch entries or heads, `entries` are their indices into `(*B, H)`; their rows follow each other.
         """
         if not self.mask.has_edges:
             return None

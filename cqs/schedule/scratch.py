@@ -290,9 +290,10 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
         room += lanes * width // 2 + 3 * (keys + TILE_WIDTH) // 2 * (width + value_width)
         room += PANEL * (5 * TILE_KEYS + value_width + 3)
     room *= a
-    tables = _HEAD_BYTES * n_heads * (1 + changes_scores) + _PLACE_BYTES * call.batch * (2 + 2 * call.n_chunks)
+    differ = changes_scores or call.is_evaluated  # whether heads may have changes, or random pairs, of their own
+    tables = _HEAD_BYTES * n_heads * (1 + differ) + _PLACE_BYTES * call.batch * (2 + 2 * call.n_chunks)
     tables += _ITEM_BYTES * min(n_heads * call.n_queries, MOST_ITEMS)
-    tables += _TOKEN_BYTES * call.n_queries * changes_scores + 2 * call.n_keys * call.is_evaluated
+    tables += _TOKEN_BYTES * call.n_queries * differ + 2 * call.n_keys * call.is_evaluated
     if call.is_masked or call.is_bundled:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += (_TABLE_COPIES + call.is_evaluated) * _table_bytes(call, block_bytes) + mask_bytes(call, rows)

@@ -299,4 +299,5 @@ def differentiate(
                 _write_queries(block, total, dq, first_head, first_row, first_factor, second_factor)
         if closes and is_fit[item]:
             is_fit[item] = _finish_keys(gradients, batch, kv_head, starts, dk, dv, first_factor, second_factor)
-            _write_row(address_of(head_sums), items[item, 6], len(head_sums) * is_fit[item], _ONE, _ONE, True)
+        if closes and is_fit[item] and len(head_sums) > 0:
+            _write_row(address_of(head_sums), items[item, 6], len(head_sums), _ONE, _ONE, True)

@@ -6,9 +6,8 @@ import numpy as np
 from numba import int64, types, void
 
 from .functions import LIFT
-from .hashing import TOKEN_BYTES
 from .number import ITEM, REAL, as_real
-from .reading import ROW, read, write
+from .reading import ROW, TOKEN_BYTES, read, write
 from .vectors import LANES, VECTOR_BYTES, compiled, load, spread, store, transpose
 
 __all__ = ["BiasSums", "add_to_bias", "add_to_diagonals"]

@@ -10,11 +10,10 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .functions import exp, lifted_exp2, tanh
-from .hashing import TOKEN_BYTES
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, REAL, as_real
 from .products import multiply
-from .reading import ROW, padded
+from .reading import ROW, TOKEN_BYTES, padded
 from .rounding import round_as_before, round_small_to_zero
 from .scores import change_scores
 from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, where_less

@@ -8,12 +8,11 @@ from numba.extending import intrinsic
 from cqs.masks.random_pairs import HASH_FACTORS, HASH_SHIFTS, ODD
 
 from .number import as_real
-from .reading import ROW, padded, read, write
+from .reading import ROW, TOKEN_BYTES, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, compiled, load, pointer, spread, store
 
-__all__ = ["TOKEN_BYTES", "hide_at_random"]
+__all__ = ["hide_at_random"]
 
-TOKEN_BYTES = 8  # per token number
 _HASH, _HASH_BYTES = ir.IntType(32), 4
 _HASHES = ir.VectorType(_HASH, LANES)
 _NOTHING = as_real(-np.inf)

@@ -17,6 +17,7 @@ __all__ = [
     "HALVES_IN_PLACE",
     "IN_PLACE",
     "ROW",
+    "TOKEN_BYTES",
     "Rows",
     "address_of",
     "copy_queries",
@@ -34,6 +35,7 @@ __all__ = [
 ]
 
 ROW = ITEM * PANEL  # bytes per row of a tile or panel, which has a number for each of 64 queries
+TOKEN_BYTES = 8  # per token number
 COPIED, IN_PLACE, HALVES_IN_PLACE = range(3)  # see `readable`
 _HALF_LIFT = np.float32(2.0**112)  # from the exponent bias of float16 to that of float32
 _HALF_UNIT = np.float32(2.0**-24)  # the smallest positive number of float16

@@ -7,9 +7,9 @@ from cqs.kernels.numba_scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .functions import tanh
-from .hashing import TOKEN_BYTES, hide_at_random
+from .hashing import hide_at_random
 from .number import ITEM, REAL, as_real
-from .reading import ROW, copy_row, padded, read, write
+from .reading import ROW, TOKEN_BYTES, copy_row, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, transpose, where_less
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_scores"]

@@ -14,7 +14,7 @@ import numpy as np
 
 from cqs.backend.threads import Workspace, compute_threads
 from cqs.backward.kernel import QueryRows
-from cqs.backward.numba import MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, Part, is_computed, items_of
+from cqs.backward.numba import BIAS, BLOCKS, MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, Part, is_supported, items_of
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba_heads import Index, Variation
@@ -27,7 +27,7 @@ from cqs.types import Array, Integers
 
 __all__ = ["differentiate_short_heads"]
 
-_MOST_PAIRS = 1 << 20  # of a short head; a longer one takes many times as long as the Python code of a call
+_MOST_SHORT_PAIRS = 1 << 20  # of a short head; a longer one takes many times as long as the Python code of a call
 
 
 def differentiate_short_heads(
@@ -47,7 +47,7 @@ def differentiate_short_heads(
     Returns None, and changes nothing, if there is no gain over one call for each entry or head, or if the compiled
     loops do not support the call.
     """
-    if not entries or not is_computed(rows, scale, region.at(entries[0])):
+    if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
     variation = Variation(region, entries, rows.q.shape[-3])
     heads = _ShortHeads(Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums))
@@ -64,7 +64,7 @@ class _ShortHeads:
     def are_short(self) -> bool:
         """Whether the heads are short, and a table serves enough of them for several threads."""
         call, shape = self.call, self.call.shape
-        if not 0 < shape.n_queries * shape.n_keys <= _MOST_PAIRS or call.n_shares > 1:
+        if not 0 < shape.n_queries * shape.n_keys <= _MOST_SHORT_PAIRS or call.n_shares > 1:
             return False
         if call.bias_sums is not None and prod(call.bias_sums.shape[-2:]) > MOST_HEAD_SUMS:
             return False
@@ -96,13 +96,13 @@ class _ShortHeads:
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
-        n_threads = self.call.shape.worth(threads)
+        n_threads, sums = self.call.shape.worth(threads), self.call.bias_sums
         self.call.prepare()
         with compute_threads() as pool:
             for items, table in self._rounds():
-                if self.call.bias_sums is not None:
-                    address = self.call.bias_sums.__array_interface__["data"][0]
-                    items[:, 6] = address + offsets_of(self.call.bias_sums, self.call.dq.ndim - 2, self._heads(items))
+                if sums is not None:
+                    assert sums.flags.c_contiguous, "the loops add the sums of a head as one row"
+                    items[:, BIAS] = sums.ctypes.data + offsets_of(sums, sums.ndim - 2, self._heads(items))
                 pool.share(self._units(items, n_threads), partial(self._run, table), n_threads)
         return self.call.dq
 
@@ -118,7 +118,7 @@ class _ShortHeads:
         heads = call.heads.reshape(len(masks), -1, 4)
         for cut in even_cuts(len(masks), max(min(self._masks_together, MOST_ITEMS // heads.shape[1]), 1)):
             items = items_of(heads[cut.start : cut.stop].reshape(-1, 4), n_blocks)
-            items[:, 4:6] += np.arange(len(cut)).repeat(heads.shape[1])[:, None] * n_blocks
+            items[:, BLOCKS] += np.arange(len(cut)).repeat(heads.shape[1])[:, None] * n_blocks
             yield items, call.variation.table(masks[cut.start : cut.stop], self._tables, call.blocks)
 
     def _heads(self, items: Integers) -> Integers:
@@ -142,7 +142,8 @@ class _ShortHeads:
         call, totals = self.call, self.call.bias_sums
         sums = None if totals is None else work.buffer("bias", totals.shape[-2:], totals.dtype)
         cuts = even_cuts(len(items), max(MOST_WORK // call.work_of_a_key_head, 1))
-        is_fit = np.concatenate([call.loop(items[cut.start : cut.stop], table, work, sums) for cut in cuts])
+        parts = (items[cut.start : cut.stop] for cut in cuts)
+        is_fit = np.concatenate([call.loop(part, table, work, sums, is_buffer=True) for part in parts])
         for item, head in zip(items[~is_fit], self._heads(items[~is_fit]), strict=True):
             if sums is not None:
                 sums.fill(0)
