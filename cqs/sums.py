@@ -30,27 +30,26 @@ class Sums(Protocol):
 class OutputSums:
     """Sums kept in the output `(*B, H, T, E)`, with log-sum-exps `(*B, H, T)` of the same dtype.
 
-    The `rest` of the total must be 0 at the start. Its output may be anything: the first result for some rows is copied
-    to them, and rows without any result are set to 0 when they are taken.
+    The `rest` of the total must be 0 at the start.
     """
 
     def __init__(self, merge: Merge, xp: Namespace, total: Partial) -> None:
         self._merge = merge
         self._xp = xp
         self.total = total
-        self._begun: dict[HeadBlock | None, dict[int, int]] = {}  # first row of each group, and the row after its last
+        self._begun: set[tuple[HeadBlock | None, int]] = set()
+        total.out[...] = 0
         total.lse[...] = -xp.inf
 
     def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
         """Merge results into the rows of their strips."""
         merged: list[tuple[Partial, Partial]] = []
-        begun = self._begun.setdefault(heads, {})
         for strip, partial in zip(strips, partials, strict=True):
-            total = self._rows(heads, strip.query.tokens)
-            if strip.query.start in begun:
+            total, place = self._rows(heads, strip.query.tokens), (heads, strip.query.start)
+            if place in self._begun:
                 merged.append((total, partial))
             else:  # the first result for these rows
-                begun[strip.query.start] = strip.query.stop
+                self._begun.add(place)
                 copy_into(total, partial)
         if merged:
             self._merge(self._xp, *zip(*merged, strict=True))
@@ -58,18 +57,8 @@ class OutputSums:
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
         """Yield all rows at once."""
-        begun, first = self._begun.get(heads, {}), rows.start
-        for start in sorted(start for start in begun if start in rows):
-            self._clear(heads, range(first, start))
-            first = begun.pop(start)
-        self._clear(heads, range(first, rows.stop))
-        if not begun:
-            self._begun.pop(heads, None)
+        self._begun = {(block, start) for block, start in self._begun if block != heads or start not in rows}
         yield rows, self._rows(heads, rows), 0
-
-    def _clear(self, heads: HeadBlock | None, rows: range) -> None:
-        if rows:
-            self._rows(heads, rows).out[...] = 0
 
     def _rows(self, heads: HeadBlock | None, rows: range) -> Partial:
         lead = (...,) if heads is None else heads.of_queries
