@@ -65,7 +65,7 @@ def name_of(benchmark: str, machine: dict[str, Any]) -> str:
     """Return the name of a machine's results file, such as cpu-amd-epyc-haswell-avx2."""
     model = re.sub(r"\(r\)|\(tm\)|\bprocessor\b|\bcpu\b|@.*", "", machine["cpu"].lower())
     vectors = ["amx"] if machine["amx"] else ["avx2"] if machine["vector_bits"] == 256 else []
-    cores = ["zen4"] if (machine["family"], machine["vector_bits"]) == ("25", 512) else []  # slower with AVX-512 than later ones
+    cores = ["zen4"] if (machine["family"], machine["vector_bits"]) == ("25", 512) else []  # all are called "AMD EPYC"
     return "-".join([benchmark, *re.findall(r"[a-z0-9]+", model), *cores, machine["blas_kernel"].lower(), *vectors])
 
 

@@ -44,6 +44,7 @@ _MOST_FACTOR = 2.0**40  # limit of the factor for scores; beyond it, products th
 _NAMES = {np.dtype(real): name for name, real in REALS.items()}
 _NO_STARTS = np.empty(0, np.int64)
 _FEW = 1 << 16  # numbers; merging them takes about 20 microseconds
+_FEW_PAIRS = 1 << 16  # of a block that the NumPy kernel spends more time on in Python than in NumPy
 _PIECES = {"float32": 3, "float16": 2, "bfloat16": 1}  # 16-bit pieces that AMX needs for a number
 
 
@@ -299,7 +300,7 @@ class _Call:
             work.clear()
             for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
                 rows = range(*table.blocks[block, :2].tolist())
-                with self._one_at_a_time if len(rows) * self.cut.shape.n_keys <= _FEW else nullcontext():
+                with self._one_at_a_time if len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS else nullcontext():
                     self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
             work.clear()
 
