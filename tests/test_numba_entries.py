@@ -143,6 +143,9 @@ def test_what_cannot_share_a_call_is_computed_one_by_one(calls: list[Any]) -> No
         assert_exact(cqs.attention(q, k, v, **options), q, k, v, **options)
     array = RNG.random((3, 1, 520, 520)) < 0.5
     assert_exact(cqs.attention(q, k, v, mask=array), q, k, v, mask=array)
+    q, k, v = inputs(3, 2, 2, 4, 3000)  # few pairs, but many keys
+    array = RNG.random((3, 2, 1, 3000)) < 0.5
+    assert_exact(cqs.attention(q, k, v, mask=array), q, k, v, mask=array)
     assert [found for found in calls if found is not None] == []
 
 
