@@ -113,7 +113,7 @@ class Block(NamedTuple):
     tokens: int  # token numbers of the rows
 
 
-_BLOCK = types.NamedUniTuple(int64, 13, Block)
+_BLOCK, _OF_ROWS = types.NamedUniTuple(int64, 13, Block), types.Array(REAL, 2, "C", readonly=True)
 
 
 @compiled(PANEL_TYPE(_BLOCK, int64))
@@ -150,15 +150,16 @@ def _multiply_all(numbers, n, factor):
         store(load(place) * spread(factor), place)
 
 
-@compiled(void(_BLOCK, int64[:, ::1], int64[:, ::1], int64, int64, int64, REAL))
-def _pack(block, queries, douts, batch, head, first_row, query_factor):
-    """Copy the queries and output gradients of a block to its panels, both side by side and row by row."""
-    n_rows = block.n_rows
+@compiled(void(_BLOCK, int64[:, ::1], int64[:, ::1], _OF_ROWS, _OF_ROWS, int64, int64, int64, REAL))
+def _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor):
+    """Copy the rows of a block to its panels: queries and output gradients, both side by side and row by row."""
+    n_rows, first_head = block.n_rows, batch * (len(lse) // len(queries)) + head
     for n in range(-(-block.n_lanes // PANEL)):
         panel = _panel(block, n)
         lane, n_lanes = panel.lane, panel.n_lanes
         pack_queries(queries, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.q_rows, panel.queries)
         pack_queries(douts, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.dout_rows, panel.douts)
+        _note_rows(panel, address_of(lse), address_of(delta), first_head, first_row, lse.shape[1] * ITEM)
         if query_factor != _ONE:
             _multiply_all(panel.queries, panel.depth * PANEL, query_factor)
 
@@ -176,7 +177,7 @@ def _write_queries(block, sums, dq, head, first_row, first, second):
             r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
 
 
-_ROOM, _OF_ROWS = types.UniTuple(REAL[::1], 11), types.Array(REAL, 2, "C", readonly=True)
+_ROOM = types.UniTuple(REAL[::1], 11)
 
 
 @compiled(
@@ -267,11 +268,7 @@ def differentiate(
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:
                 fill(dq_sums, n_sums, _ZERO)
-                _pack(block, queries, douts, batch, head, first_row, query_factor)
-                for n in range(n_panels):
-                    _note_rows(
-                        _panel(block, n), address_of(lse), address_of(delta), first_head, first_row, lse.shape[1] * ITEM
-                    )
+                _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor)
             n_recent, is_kept = 0, not begins  # keys since the last `fold`
             for p in range(blocks[m, 2], blocks[m, 3]):
                 chunk, first, n_in_piece, kind = pieces[p, 0], pieces[p, 1], pieces[p, 2], pieces[p, 3]
