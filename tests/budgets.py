@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from allocations import traced
 from hypothesis import assume
 from hypothesis import strategies as st
 from problems import cut
@@ -85,11 +86,10 @@ def tracing() -> Iterator[None]:
     for size in range(1, 20):
         _ = [tuple([None] * size) for _ in range(2000)]
     del _
-    tracemalloc.start()
     try:
-        yield
+        with traced():
+            yield
     finally:
-        tracemalloc.stop()
         gc.enable()
 
 

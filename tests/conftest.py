@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from allocations import pytest_sessionstart  # noqa: F401
 from command_line import Run
 from fake_cupy import Machine, install
 from hypothesis import HealthCheck, given, settings

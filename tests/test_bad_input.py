@@ -7,6 +7,7 @@ from typing import Any
 import array_api_strict
 import numpy as np
 import pytest
+from allocations import traced
 
 import cqs
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, QuorumError, ShapeError, TileError
@@ -22,13 +23,10 @@ def refused(error: type[CQSError], *words: str, args: Any = None, **options: Any
     args = arrays() if args is None else args
     with pytest.raises(error):  # once before measuring, because first use imports parts of libraries
         cqs.attention(*args, **options)
-    tracemalloc.start()
-    try:
+    with traced():
         with pytest.raises(error) as caught:
             cqs.attention(*args, **options)
         peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
     message = str(caught.value)
     for word in words:
         assert word in message, message

@@ -7,6 +7,7 @@ from types import ModuleType
 import fake_cudnn
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -103,12 +104,9 @@ MASKS = {
 def test_a_million_rows_take_little_memory(mask: Mask) -> None:
     n = 1 << 20
     region = Region.whole(n, n, mask.bind((), 1, n, n))
-    tracemalloc.start()
-    try:
+    with traced():
         cut = cut_by_coverage(region, [n])
         assert tracemalloc.get_traced_memory()[1] < 8 << 20
-    finally:
-        tracemalloc.stop()
     assert cut.parts or cut.rest
 
 

@@ -7,6 +7,7 @@ from itertools import combinations, islice, pairwise
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -231,13 +232,10 @@ def test_an_argument_out_of_its_range_is_refused_with_rule_value_and_remedy(
 
 @pytest.mark.parametrize(("W", "size"), [(10_000, 100), (10**12, 10**7), (10_000, 10_001)])
 def test_a_search_is_refused_before_anything_is_allocated(W: int, size: int) -> None:
-    tracemalloc.start()
-    try:
+    with traced():
         with pytest.raises(QuorumError):
             search(W, size)
         assert tracemalloc.get_traced_memory()[1] < 2**16
-    finally:
-        tracemalloc.stop()
 
 
 # The moves

@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from allocations import traced
 
 import cqs
 from cqs.engines import LocalEngine
@@ -20,12 +21,9 @@ def test_small_calls_in_many_threads_are_projected(n_threads: int, workers: int,
     v = q.copy()
     v[:, ::50] = np.inf  # the NumPy kernel computes it again
     projected = cqs.plan(q, q, v, workers=workers, engine=engine).projected_bytes
-    tracemalloc.start()
-    try:
+    with traced():
         cqs.attention(q, q, v, workers=workers, engine=engine)
         assert tracemalloc.get_traced_memory()[1] <= projected
-    finally:
-        tracemalloc.stop()
 
 
 @pytest.mark.thinned(3)
@@ -47,12 +45,9 @@ def test_many_heads_and_many_rows_are_projected(shape: tuple[int, ...], mask, ke
     options = {"memory": "6 MiB", "out": np.empty_like(x), "mask": mask, "kernel": kernel, "engine": LocalEngine(1)}
     cqs.attention(x[..., :1, :], x[..., :1, :], x[..., :1, :], kernel=kernel)  # import and compile everything first
     projected = cqs.plan(x, x, v, **options).projected_bytes
-    tracemalloc.start()
-    try:
+    with traced():
         cqs.attention(x, x, v, **options)
         assert tracemalloc.get_traced_memory()[1] <= projected <= 6 * MIB
-    finally:
-        tracemalloc.stop()
 
 
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
@@ -64,12 +59,9 @@ def test_masks_that_are_known_pair_by_pair_are_projected(kernel: str) -> None:
         cqs.attention(q[:, :9], q[:, :9], q[:, :9], **options | {"out": None})  # import and compile everything first
         projected = cqs.plan(q, q, q, **options).projected_bytes
         gc.collect()
-        tracemalloc.start()
-        try:
+        with traced():
             cqs.attention(q, q, q, **options)
             assert tracemalloc.get_traced_memory()[1] <= projected
-        finally:
-            tracemalloc.stop()
 
 
 @pytest.mark.thinned(3)
@@ -93,24 +85,18 @@ def test_peak_is_output_partials_and_scratch(
     plan = cqs.plan(q, q, q, workers=workers, is_causal=is_causal)
     partial = max(plan.partial_bytes(task) for task in plan.tasks())
     output = q.nbytes + H * N * q.itemsize  # output and log-sum-exp
-    tracemalloc.start()
-    try:
+    with traced():
         cqs.attention(q, q, q, workers=workers, is_causal=is_causal, engine=LocalEngine(threads))
         peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
     assert peak <= output + threads * (partial + 16 * MIB), f"{peak / MIB:.1f} MiB"
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float64"])
 def test_sixteen_bit_output_takes_a_float32_accumulator(dtype: str) -> None:
     q = np.zeros((4, 4096, 64), dtype)
-    tracemalloc.start()
-    try:
+    with traced():
         cqs.attention(q, q, q, workers=31, engine=LocalEngine(1))
         peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
     accumulator = 4 * q.size if dtype == "float16" else 0
     assert peak <= q.nbytes + accumulator + 16 * MIB + 2 * MIB + 8 * 4 * 4096
 
@@ -125,11 +111,8 @@ def test_nothing_is_held_after_a_call(what: str) -> None:
         "map": partial(cqs.attention_map, q, q, lse, rows=300, columns=300),
     }[what]
     call(workers=7)
-    tracemalloc.start()
-    try:
+    with traced():
         before = tracemalloc.get_traced_memory()[0]
         call(workers=7, engine=LocalEngine(2))
         after = tracemalloc.get_traced_memory()[0]
-    finally:
-        tracemalloc.stop()
     assert after - before < 100_000

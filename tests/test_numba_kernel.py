@@ -12,6 +12,7 @@ from pathlib import Path
 import ml_dtypes
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kernel_calls import arrays_of, strips
@@ -249,12 +250,9 @@ def test_where_numba_is_broken_the_budget_holds(monkeypatch: pytest.MonkeyPatch)
     options["out"] = np.empty_like(x)
     projected = cqs.plan(x, x, x, **options).projected_bytes
     monkeypatch.setattr(numba, "compiled", lambda *_: None)
-    tracemalloc.start()
-    try:
+    with traced():
         cqs.attention(x, x, x, **options)
         assert tracemalloc.get_traced_memory()[1] <= projected
-    finally:
-        tracemalloc.stop()
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])

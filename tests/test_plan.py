@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 from slowness import slowness
@@ -277,12 +278,9 @@ def cost(run: Callable[[], object]) -> tuple[int, float, int]:
     start = time.thread_time()
     run()
     seconds = time.thread_time() - start
-    tracemalloc.start()
-    try:
+    with traced():
         run()
         return n_calls, seconds, tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
 
 
 LARGE = {
@@ -317,13 +315,10 @@ def test_a_plan_for_many_workers_is_made_and_asked_without_making_its_tasks(name
 def test_going_through_many_tasks_keeps_few_of_them() -> None:
     plan = Scheduler(workers=200).plan(problem_of(10**6))
     one = cost(lambda: plan.task(150))[1]
-    tracemalloc.start()
-    try:
+    with traced():
         for _ in plan.tasks():
             pass
         kept = tracemalloc.get_traced_memory()[0]
-    finally:
-        tracemalloc.stop()
     assert kept < 100 * max(one, 2**14)
 
 

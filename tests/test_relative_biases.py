@@ -3,12 +3,14 @@
 import pickle
 import tracemalloc
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import array_api_strict
 import numpy as np
 import pytest
+from allocations import traced
 from engine_cases import ShuffledEngine
 from hypothesis import given
 from hypothesis import strategies as st
@@ -127,13 +129,11 @@ def test_no_array_of_all_pairs_is_made() -> None:
     N = 4096
     q, k, v, dout = (np.random.default_rng(i).standard_normal((1, N, 8), dtype=np.float32) for i in range(4))
     bias = Relative(drawn(2 * N - 1))
-    for is_measured in (False, True):  # first, code is compiled
-        if is_measured:
-            tracemalloc.start()
-        out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
-        cqs.attention_backward(dout, q, k, v, out, lse, bias=bias, return_dbias=True)
-    peak = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
+    for measuring in (nullcontext, traced):  # first, code is compiled
+        with measuring():
+            out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
+            cqs.attention_backward(dout, q, k, v, out, lse, bias=bias, return_dbias=True)
+            peak = tracemalloc.get_traced_memory()[1]
     assert peak < N * N  # a byte for each pair
     problem = cqs.plan(q, k, v).problem
     assert len(pickle.dumps(Scores.of(problem, q, bias=bias))) < 10 * N  # what a process gets

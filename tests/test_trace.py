@@ -3,6 +3,7 @@
 import errno
 import json
 import threading
+import tracemalloc
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from allocations import traced
 
 import cqs
 from cqs.backend.threads import Threads
@@ -168,16 +170,11 @@ def test_a_recorder_takes_events_from_many_threads() -> None:
 
 
 def test_ten_thousand_events_are_kept_in_3_mib() -> None:
-    import tracemalloc
-
     recorder = Recorder()
-    tracemalloc.start()
-    try:
+    with traced():
         for n in range(30_000):
             recorder(TileDone(task=1000 + n, start=n / 7, stop=n / 3, lane="cqs-compute_0", n_rows=n, n_columns=n))
         assert tracemalloc.get_traced_memory()[0] < 3 << 20
-    finally:
-        tracemalloc.stop()
 
 
 def test_a_timeline_draws_what_was_recorded() -> None:

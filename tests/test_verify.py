@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from problems import Problem, problems
@@ -60,12 +61,9 @@ def test_verify_rows_memory_does_not_grow_with_the_keys(monkeypatch: pytest.Monk
     k = np.random.default_rng(3).standard_normal((1, 100_000, 4), dtype=np.float32)
     q = k[:, :100]
     out = cqs.attention(q, k, k)
-    tracemalloc.start()
-    try:
+    with traced():
         assert verify_rows(out, q, k, k).passed  # all scores of 64 rows would take 49 MiB
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
-    finally:
-        tracemalloc.stop()
 
 
 # rows where errors are likely
@@ -197,12 +195,9 @@ def test_files_are_verified_in_bounded_memory(tmp_path: Path, kind: str, monkeyp
     stored = save(tmp_path, kind, q=x[:, :200], k=x, v=x, out=cqs.attention(x[:, :200], x, x))
     del x
     verify_rows(**stored, n_rows=2)  # import everything first
-    tracemalloc.start()
-    try:
+    with traced():
         assert verify_rows(**stored, n_rows=20).passed
         assert tracemalloc.get_traced_memory()[1] < 6 << 20
-    finally:
-        tracemalloc.stop()
 
 
 def test_what_cannot_be_verified_is_refused(tmp_path: Path) -> None:
