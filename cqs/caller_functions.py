@@ -25,7 +25,7 @@ __all__ = [
     "some_tokens",
     "takes",
     "tensors_needed",
-    "uses_heads",
+    "uses_argument",
     "with_tensors",
 ]
 
@@ -86,16 +86,16 @@ def takes(function: Callable[..., Any], n: int) -> bool:
     return True
 
 
-def uses_heads(function: Callable[..., Any]) -> bool:
-    """Whether a function may use its first two arguments, judging by its bytecode."""
-    if not isinstance(function, FunctionType) or function.__code__.co_argcount < 2:
+def uses_argument(function: Callable[..., Any], position: int) -> bool:
+    """Whether a function may use one of its arguments, judging by its bytecode."""
+    if not isinstance(function, FunctionType) or function.__code__.co_argcount <= position:
         return True
     code = function.__code__
-    names = set(code.co_varnames[:2])
-    if names & set(code.co_cellvars) or {"locals", "vars", "eval", "exec", "dir"} & set(code.co_names):
+    name = code.co_varnames[position]
+    if name in code.co_cellvars or {"locals", "vars", "eval", "exec", "dir"} & set(code.co_names):
         return True
     variables = (step.argval for step in dis.get_instructions(code) if "FAST" in step.opname)
-    return any(names & set(value if isinstance(value, tuple) else (value,)) for value in variables)
+    return any(name in (value if isinstance(value, tuple) else (value,)) for value in variables)
 
 
 def tensors_needed(

@@ -181,16 +181,32 @@ def with_locals(b: int, h: int, q_idx: Any, k_idx: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    "function", [seen_by_all, with_default, of_heads, of_entries, of_anything, with_locals, partial(of_heads)]
+    ("function", "lead"),
+    [
+        (seen_by_all, ()),
+        (with_default, ()),
+        (of_heads, (1, 3)),
+        (of_entries, (2, 1)),
+        (lambda b, h, i, j: (i - j) % 5 != b + h, (2, 3)),
+        (of_anything, (2, 3)),
+        (with_locals, (2, 3)),
+        (partial(of_heads), (2, 3)),
+    ],
 )
-def test_heads_share_a_function_that_does_not_use_them(function: Any) -> None:
+def test_heads_share_a_function_that_does_not_use_them(function: Any, lead: tuple[int, ...]) -> None:
     q, k, v = np.random.default_rng(0).standard_normal((3, 2, 3, 50, 8))
     mask = cqs.plan(q, k, v, mask=Predicate(function)).problem.mask
-    assert mask.is_shared is (function in (seen_by_all, with_default))
-    found = cqs.attention(q, k, v, mask=Predicate(function))
+    assert (mask.lead, mask.is_shared) == (lead, not lead)
     i, j = np.arange(50)[:, None], np.arange(50)
     array = np.array([[function(b, h, i, j) for h in range(3)] for b in range(2)])
-    np.testing.assert_allclose(found, cqs.attention(q, k, v, mask=array), atol=1e-14)
+    out, lse = cqs.attention(q, k, v, mask=array, return_lse=True)
+    gradients = cqs.attention_backward(v, q, k, v, out, lse, mask=array)
+    of_function, of_array = (cqs.plan(q, k, v, mask=x).problem for x in (mask, array))
+    assert of_function.flops(of_function.n_pairs) == of_array.flops(of_array.n_pairs)
+    for how in ({}, {"workers": 7}, {"kernel": "blockwise"}, {"memory": "3 MiB"}):
+        how |= {"mask": Predicate(function)}
+        np.testing.assert_allclose(cqs.attention(q, k, v, **how), out, atol=1e-14)
+        np.testing.assert_allclose(cqs.attention_backward(v, q, k, v, out, lse, **how), gradients, atol=1e-13)
 
 
 @pytest.mark.parametrize(("n_heads", "most"), [(8, 1.3), (2, 2.5)])

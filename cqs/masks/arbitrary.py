@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array
 
-from cqs.caller_functions import answer, checked_level, described, of_arrays, takes, tensors_needed, uses_heads
+from cqs.caller_functions import answer, checked_level, described, of_arrays, takes, tensors_needed, uses_argument
 from cqs.checks import broadcasts
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
@@ -108,8 +108,8 @@ class Predicate(PerHeadMask):
 
     Notes
     -----
-    The function is evaluated block by block, and never for all T x S pairs at once. If it may use the batch entry or
-    the head, it is evaluated for each. Only a plain Python function is known not to use them.
+    The function is evaluated block by block, and never for all T x S pairs at once. It is evaluated for each batch
+    entry if it may use `b`, and for each head if it may use `h`. Only a plain Python function is known not to use them.
 
     To drop empty tiles, a plan evaluates each tile of at most 2^22 pairs, summed over heads, until it is known to be
     partly visible. This takes at most half the time of computing the tile. Larger tiles are assumed to be partly
@@ -143,14 +143,15 @@ class Predicate(PerHeadMask):
         if self.is_shared:
             return self._rule
         *batch, h = index
-        b = int(np.ravel_multi_index(batch, self._full[:-1])) if batch else 0
+        b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0
         return _Rule(self.function, b, h, self._tensors)
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Note the shape of batch entries and heads, if the function uses them, and whether it needs tensors."""
+        """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""
         heads, sample = (*batch, n_heads), (0, 0, np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
         tensors = tensors_needed(self.function, sample, lambda seen: "bool" in str(getattr(seen, "dtype", type(seen))))
-        full = heads if uses_heads(self.function) else ()
+        uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
+        full = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1) if uses_b or uses_h else ()
 
         def answers(level: int, number: int, q_idx: Integers, k_idx: Integers) -> Booleans:
             return _Rule(self.function, number, number, level).visible(q_idx, k_idx)

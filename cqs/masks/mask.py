@@ -311,13 +311,13 @@ class EvaluatedMask(Mask):
 
 @dataclass(frozen=True, slots=True)
 class PerHeadMask(EvaluatedMask):
-    """Base class of evaluated masks that differ between all batch entries and heads."""
+    """Base class of evaluated masks that may differ between all batch entries and heads."""
 
     _full: tuple[int, ...] = field(default=(), kw_only=True, repr=False)
 
     @property
     def lead(self) -> tuple[int, ...]:
-        """Shape of all batch entries and heads, once the mask is bound."""
+        """Shape of the batch entries and heads that differ, once the mask is bound."""
         return self._full
 
     @property
