@@ -246,6 +246,7 @@ def test_run_with_masks_and_scores(cli: Run, qkv: Any, tmp_path: Path) -> None:
         "--documents lengths.npy --causal": {"mask": Causal() & cqs.masks.Documents([100, 0, 150])},
         "--mask mask.npy --causal": {"mask": Causal() & cqs.masks.Dense(mask)},
         "--window 20 --causal --sinks 3 --offset 9": {"mask": (SlidingWindow(20, offset=9) | Sinks(3)) & Causal(9)},
+        "--causal --offset -5": {"mask": Causal(-5)},
         "--softcap 2 --alibi": {"softcap": 2.0, "bias": ALiBi.standard(4)},
         "--alibi --offset 9": {"bias": ALiBi.standard(4, 9)},
         "--bias bias.npy --sink-logits logits.npy": {
@@ -265,6 +266,9 @@ def test_run_with_masks_and_scores(cli: Run, qkv: Any, tmp_path: Path) -> None:
     assert_refused(cli("run q.npy k.npy v.npy -o x.npy --documents lengths.npy"), "400", "300")
     assert_refused(cli("run q.npy k.npy v.npy -o x.npy --softcap -1"), "`--softcap`")
     assert_refused(cli("run q.npy k.npy v.npy -o x.npy --offset 9"), "`--offset` must be given with --causal")
+    assert_refused(cli("run q.npy k.npy v.npy -o x.npy --causal --offset=--5"), "4096 or -5, got '--5'")
+    (tmp_path / "q.pt").write_bytes((tmp_path / "inputs.npz").read_bytes())  # both are zip files
+    assert_refused(cli("run q.pt k.npy v.npy -o x.npy"), "a file of PyTorch", "torch.load")
 
 
 def test_run_between_zarr_arrays(cli: Run, qkv: Any, tmp_path: Path) -> None:

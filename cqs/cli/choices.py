@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from cqs.cli.files import read_array
-from cqs.cli.options import Arguments, add_common, path, real, whole
+from cqs.cli.options import Arguments, add_common, path, real, signed, whole
 from cqs.errors import OptionError
 from cqs.masks import Causal, Dense, Documents, Mask, Sinks, SlidingWindow
 from cqs.scores import ALiBi
@@ -23,7 +23,7 @@ def add_choices(parser: argparse.ArgumentParser) -> None:
     first = (
         "with --causal, --window or --alibi: tokens from the first key to the first query, such as S - T; by default 0"
     )
-    group.add_argument("--offset", type=whole, metavar="N", help=first)
+    group.add_argument("--offset", type=signed, metavar="N", help=first)
     lengths = "tokens of each document that is packed, in order; each sees itself"
     group.add_argument("--documents", type=path, metavar="LENGTHS.npy", help=lengths)
     seen = "bool, broadcasts to (..., heads, T, S): True where seen"

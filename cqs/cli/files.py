@@ -109,6 +109,9 @@ def refuse_unfinished(path: str) -> None:
 
 
 def _archive(path: str) -> OptionError:
+    if path.endswith((".pt", ".pth")):
+        remedy = "convert it, as in `np.save('q.npy', torch.load(path).numpy())`"
+        return OptionError.of(path, "be a .npy file", "a file of PyTorch", remedy)
     return OptionError.of(path, "be a .npy file", "an .npz archive", "give it alone, or its arrays as .npy files")
 
 

@@ -9,8 +9,8 @@ from cqs.engines import LocalEngine
 from cqs.errors import OptionError
 
 __all__ = [
-    "Arguments", "Parsers", "add_command", "add_common", "engine_of", "numbers", "path", "rate", "real", "tasks",
-    "whole",
+    "Arguments", "Parsers", "add_command", "add_common", "engine_of", "numbers", "path", "rate", "real", "signed",
+    "tasks", "whole",
 ]  # fmt: skip
 
 _MOST = 1 << 60  # so that products with small numbers fit in int64
@@ -90,6 +90,14 @@ def whole(text: str) -> int:
     if not 0 <= number <= _MOST or number != number // 1:
         raise argparse.ArgumentTypeError(f"must be a whole number such as 4096 or 1e6, got {text!r}")
     return int(number)
+
+
+def signed(text: str) -> int:
+    """Parse an integer like `whole`, which may be negative."""
+    try:
+        return -whole(text[1:]) if text.startswith("-") else whole(text)
+    except argparse.ArgumentTypeError:
+        raise argparse.ArgumentTypeError(f"must be a whole number such as 4096 or -5, got {text!r}") from None
 
 
 def real(text: str) -> float:
