@@ -30,7 +30,10 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
         raise
     except Exception as error:
         rule, got = "be a function that PyTorch can differentiate", f"{type(error).__name__}: {error}"
-        raise OptionError.of("score_mod", rule, got, "write it for tensors, as in `torch.tanh(score)`") from error
+        remedy = "write it for tensors, as in `torch.tanh(score)`"
+        if "in-place" in got or "inplace" in got:
+            remedy = "change no tensor in place: write `score = score * 2`, not `score *= 2`"
+        raise OptionError.of("score_mod", rule, got, remedy) from error
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,8 +59,8 @@ class CapturedSums:
         self.of_heads[self.head] = added(self.of_heads.get(self.head, ()), gradients)
 
     def keep(self, gradients: Sequence[Array | None]) -> None:
-        """Keep the gradients of the whole call as those of the tensors, where PyTorch has them."""
-        for leaf, gradient in zip(self.leaves, gradients, strict=True):
+        """Keep the gradients of the whole call as those of the tensors. They are empty if no pair is visible."""
+        for leaf, gradient in zip(self.leaves, gradients or [x.new_zeros(x.shape) for x in self.leaves], strict=True):
             leaf.grad = None if gradient is None else gradient.to(leaf.dtype)
 
     def total(self) -> list[Array | None]:
@@ -97,8 +100,8 @@ def vjp_of(
     torch: Any = import_module("torch")
     as_it_is = torch.autograd.graph.saved_tensors_hooks(lambda x: x, lambda x: x)  # in place of a checkpoint's hooks
     with torch.inference_mode(False), torch.enable_grad(), as_it_is:
-        input_scores, *tokens = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
-        new = score_mod(input_scores.requires_grad_(), *tokens)
+        input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
+        new = score_mod(input_scores.requires_grad_(), queries, keys)
     if new.requires_grad and _has_others(new, (input_scores, *leaves)):
         raise OptionError.of("score_mod", *LOST)
 
@@ -110,6 +113,24 @@ def vjp_of(
             dscores, *of_leaves = torch.autograd.grad(new, [input_scores, *leaves], of_new, allow_unused=True)
         dscores = torch.zeros_like(input_scores) if dscores is None else dscores
         wide = [None if x is None else x.to(torch.promote_types(x.dtype, torch.float32)) for x in of_leaves]
+        if not all(x is None or x.isfinite().all() for x in wide) and of_new.isfinite().all() and not of_new.all():
+            wide = _of_pairs_that_count(score_mod, input_scores, queries, keys, leaves, of_new)
         return (dscores if is_tensor(scores) else dscores.numpy()), wide
 
     return differentiate
+
+
+def _of_pairs_that_count(
+    score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...], dnew: Array
+) -> list[Array | None]:
+    """Return the gradients of captured tensors, from the pairs where `dnew` is not 0. Takes a call for each row.
+
+    A function need not be defined for hidden pairs, such as `log(1 + i - j)` under a causal mask. PyTorch would add
+    0 times NaN for these.
+    """
+    sums: list[Array | None] = [x.new_zeros(()).expand(x.shape) for x in leaves]
+    for i, counts in enumerate(dnew != 0):
+        if counts.any():
+            vjp = vjp_of(score_mod, scores[i : i + 1, counts], q_idx[i : i + 1], k_idx[counts], leaves)
+            sums = added(sums, vjp(dnew[i : i + 1, counts])[1])
+    return sums

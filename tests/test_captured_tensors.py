@@ -134,6 +134,31 @@ def test_nan_in_hidden_keys_stays_there() -> None:
     torch.testing.assert_close(*found)
 
 
+@pytest.mark.parametrize("workers", [1, 7])
+def test_a_function_may_be_undefined_for_hidden_pairs(workers: int) -> None:
+    rate, qkv = torch.ones(H, dtype=torch.float64, requires_grad=True), [x[..., :40, :] for x in inputs()]
+
+    def gradients(distance: Callable[[Any], Any]) -> Any:
+        def nearer(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+            return score - rate[h] * torch.log(1.0 + distance(i - j).double())
+
+        out = attention(*qkv, is_causal=True, workers=workers, score_mod=nearer)
+        return torch.autograd.grad(out.square().sum(), [rate, *qkv])
+
+    torch.testing.assert_close(gradients(lambda d: d), gradients(abs), rtol=1e-9, atol=1e-11)
+
+
+def test_gradients_are_0_if_no_pair_is_visible() -> None:
+    weight = torch.ones(H, dtype=torch.float64, requires_grad=True)
+    out = attention(*inputs(), mask=KeyLengths([0, 0]), score_mod=lambda s, b, h, i, j: s * weight[h])
+    assert torch.equal(torch.autograd.grad(out.sum(), weight)[0], torch.zeros_like(weight))
+
+
+def test_scores_that_are_changed_in_place_are_refused_with_a_remedy() -> None:
+    with pytest.raises(OptionError, match="change no tensor in place"):
+        attention(*inputs(), score_mod=lambda s, b, h, i, j: s.mul_(2))
+
+
 def test_tensors_that_only_some_head_of_some_entry_uses_are_not_lost() -> None:
     weight, qkv = torch.ones(1, dtype=torch.float64, requires_grad=True), inputs()
     out = attention(*qkv, score_mod=lambda s, b, h, i, j: s * weight if b and h else s)

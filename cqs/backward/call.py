@@ -228,7 +228,7 @@ def attention_backward(
         run(plan, worker, adder.add)
         gradients = adder.result()
         if scores is not None and scores.captured is not None:
-            scores.captured.keep(adder.captured or [None] * len(scores.captured.leaves))
+            scores.captured.keep(adder.captured)
         return type(gradients)(*map(hand_out, gradients))
 
 
