@@ -1,7 +1,7 @@
 """Computation of one task: reading its inputs, calling the kernel, and dividing the task if memory runs out."""
 
 import logging
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -13,8 +13,9 @@ from cqs.backend.threads import watched_by
 from cqs.events import Emit, TaskRetried, TileAdvanced, TileDone
 from cqs.feeds import Direct, Feed
 from cqs.kernels import Attend, KeyChunk, Region, attend_per_head
-from cqs.masks import Coverage
-from cqs.partial import Partial, merge_into
+from cqs.kernels.registry import merge_for
+from cqs.masks import Coverage, Mask
+from cqs.partial import Partial, copy_into, merge_into
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, Strip, Task, divide
 from cqs.schedule.task import Read, parts_of
@@ -25,6 +26,7 @@ from cqs.types import Array
 __all__ = ["Computation", "joined"]
 
 _BETWEEN_EVENTS = 0.2  # seconds
+_TRIMMED_ROWS = 256
 _log = logging.getLogger("cqs")
 
 
@@ -96,15 +98,22 @@ class Computation:
         group, most_rows, most_keys = strip.query, self.grain.rows or len(strip.query), self.grain.keys
         queries: Array = feed.take(Read("queries", group, task.heads), task.index)
         try:
-            total = self._empty_sums(queries)
+            total, xp = self._empty_sums(queries), namespace_of(q=queries)
+            begun: set[Group] = set()  # parts of the queries that have a result
             for part in (part for key in strip.keys for part in parts_of(key, most_keys)):
                 chunk = self._take_keys(task, part, feed)
                 try:
                     for rows in parts_of(group, most_rows):
-                        local_rows = slice(rows.start - group.start, rows.stop - group.start)
-                        partial = self._compute_part(task, Strip(rows, (part,)), queries[..., local_rows, :], chunk)
-                        if partial is not None:
-                            merge_into(namespace_of(q=queries), [total.at(..., local_rows)], [partial])
+                        seeing = self._seeing(task, rows, part)
+                        if not seeing:
+                            continue
+                        local_rows = slice(seeing.start - group.start, seeing.stop - group.start)
+                        partial = self._compute_part(task, Strip(seeing, (part,)), queries[..., local_rows, :], chunk)
+                        if rows in begun:
+                            merge_for(self.attend)(xp, [total.at(..., local_rows)], [partial])
+                        else:
+                            copy_into(total.at(..., local_rows), partial)
+                        begun.add(rows)
                         del partial
                 finally:
                     feed.release([] if chunk is None else [chunk])
@@ -112,6 +121,14 @@ class Computation:
             return total
         finally:
             feed.release([queries])
+
+    def _seeing(self, task: Task, rows: Group, keys: Group) -> Group:
+        """Return the rows without those at both ends that see none of the keys, and report these as done."""
+        seeing = _trimmed(self.problem.mask, rows.tokens, keys.tokens)
+        if self.emit is not None and len(seeing) < len(rows):
+            n_rows = len(rows) - len(seeing)
+            self.emit(TileDone(task=task.index, start=perf_counter(), n_rows=n_rows, n_columns=len(keys)))
+        return Group(rows.index, seeing.start, seeing.stop)
 
     def _empty_sums(self, queries: Array) -> Partial:
         """Return the partial result of queries that have seen no key yet."""
@@ -129,12 +146,9 @@ class Computation:
                 raise
             return None
 
-    def _compute_part(self, task: Task, strip: Strip, queries: Array, chunk: KeyChunk | None) -> Partial | None:
-        """Compute some rows against some keys, in parts if necessary; return None if no row sees any of the keys."""
+    def _compute_part(self, task: Task, strip: Strip, queries: Array, chunk: KeyChunk | None) -> Partial:
+        """Compute some rows against some keys, in parts if necessary."""
         step, reason = _of_strip(task, strip), "its keys could not be read"
-        if self.problem.mask.classify(strip.query.tokens, strip.keys[0].tokens) is Coverage.EMPTY:
-            self._tell(task, step.bundles[0], perf_counter())
-            return None
         if chunk is not None:
             try:
                 return self._attend(task, step.bundles[0], [queries], [chunk])
@@ -191,6 +205,21 @@ class Computation:
                 emit(TileAdvanced(task=task.index, start=start, n_rows=n_rows, n_columns=n_columns, share=share))
 
         return watched_by(watch)
+
+
+def _trimmed(mask: Mask, rows: range, keys: range) -> range:
+    """Drop rows at both ends that see none of the keys, in steps of `_TRIMMED_ROWS`. Under a window, most rows do."""
+    coverage = mask.classify(rows, keys)
+    if coverage is not Coverage.PARTIAL or not mask.has_edges:
+        return rows[:0] if coverage is Coverage.EMPTY else rows
+
+    def sees(some: range) -> bool:
+        return mask.classify(some, keys) is not Coverage.EMPTY
+
+    cuts = range(_TRIMMED_ROWS, len(rows), _TRIMMED_ROWS)
+    first = _TRIMMED_ROWS * bisect_left(cuts, True, key=lambda n: sees(rows[:n]))
+    stop = _TRIMMED_ROWS * (1 + bisect_left(cuts, True, key=lambda n: not sees(rows[n:])))
+    return rows[first : max(stop, first)]
 
 
 def _area(bundle: Bundle) -> tuple[int, int]:

@@ -52,6 +52,7 @@ def test_streamed_keys_are_released_when_what_was_found_cannot_be_merged(
         merge_into(*args)
 
     monkeypatch.setattr(cqs.computation, "merge_into", merge_once_in_vain)
+    monkeypatch.setattr(cqs.computation, "merge_for", lambda attend: merge_once_in_vain)
     worker = cqs.Worker(plan.problem, ArraySource(*qkv), KERNELS["numpy"].attend, grain=plan.grain)
     worker.run(plan.task(0), feed=feed)
     assert next(counted) > at + 1

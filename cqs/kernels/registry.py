@@ -12,7 +12,7 @@ from cqs.kernels.contract import Attend, Request
 from cqs.partial import Merge, merge_into
 from cqs.types import Array, Namespace
 
-__all__ = ["KERNELS", "Kernel", "choose_kernel"]
+__all__ = ["KERNELS", "Kernel", "choose_kernel", "merge_for"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Kernel:
         Function that takes a `Request` with such arrays, and returns a short reason why the kernel cannot compute it,
         or None if it can.
     merge : function
-        Function that the Tiler merges the kernel's results with; see `cqs.partial.merge_into`.
+        Function that merges the kernel's results; see `cqs.partial.merge_into`.
     round_into : function
         Function that rounds results, its second argument, into an array of fewer bits, faster than their library does.
         It returns False if it cannot.
@@ -76,6 +76,11 @@ def _unknown(name: object) -> OptionError:
 
 
 KERNELS = _Kernels({kernel.name: kernel for kernel in _TABLE})
+
+
+def merge_for(attend: Attend) -> Merge:
+    """Return the function that merges the results of a kernel, which need not be in the table."""
+    return next((kernel.merge for kernel in _TABLE if kernel.attend is attend), merge_into)
 
 
 def choose_kernel(name: str, request: Request) -> tuple[Kernel, tuple[tuple[str, str], ...]]:
