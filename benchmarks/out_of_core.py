@@ -4,10 +4,11 @@
     python benchmarks/out_of_core.py --tokens 32768         # for a quick look; saved only with --out
     python benchmarks/out_of_core.py --picture growth.svg   # also plot time and memory against tokens
 
-One head of width 64, float32, causal. Every run is a separate process. Its memory is the growth of its resident set
-after a small call that loads all modules. The files have just been written, so they are in the page cache, which is not
-counted. Times are also given relative to the median of the runs in memory, which take place before, between and after
-the others. The last lines fit time and memory at one budget to powers of the number of tokens.
+One head of width 64, float32, causal, by the compiled kernel if Numba is installed. This takes about 20 minutes.
+Every run is a separate process. Its memory is the growth of its resident set after a small call that loads all modules.
+The files have just been written, so they are in the page cache, which is not counted. Times are also given relative to
+the median of the runs in memory, which take place before, between and after the others. The last lines fit time and
+memory at one budget to powers of the number of tokens.
 """
 
 import argparse
@@ -21,6 +22,8 @@ from typing import Any
 
 import numpy as np
 from cpu import describe_machine
+
+import cqs
 
 D, MIB, TOKENS = 64, 1 << 20, 262144
 BUDGETS = (16, 64, 256)
@@ -40,10 +43,10 @@ def status(name):
 folder, form, memory, strategy, out = sys.argv[1:]
 small = np.zeros((1, 64, 64), np.float32)
 names = [Path(folder) / f"{name}.{'npy' if form == 'memory' else form}" for name in "qkv"]
-options = {"is_causal": True, "strategy": strategy, "kernel": "numpy"}  # the results do not depend on Numba
+options = {"is_causal": True, "strategy": strategy}
+cqs.attention(small, small, small, workers=7, **options)  # also loads the code that merges
 if form == "memory":
     q, k, v = map(np.load, names)
-    cqs.attention(small, small, small, **options)
 else:
     for path, name in zip(names, "qkv"):
         (np.save(f"{out}-{name}.npy", small) if form == "npy" else None)
@@ -77,6 +80,7 @@ def main() -> None:
         largest = [row for row in rows if (row["form"], row["mib"]) == ("npy", SWEEP_BUDGET)]
         swept = sweep(folder, options.tokens) + [row | {"tokens": options.tokens} for row in largest]
     result = {"machine": describe_machine(), "tokens": options.tokens, "rows": rows, "sweep": swept}
+    result["kernel"] = cqs.plan(*[(1, options.tokens, D)] * 3).setting.kernel
     result["exponents"] = {strategy: exponents(swept, strategy) for strategy in ("cqs", "tiles")}
     report(result)
     path = options.out or Path(__file__).parent / "results" / "out_of_core.json"
@@ -149,7 +153,8 @@ def exponents(rows: list[dict[str, Any]], strategy: str) -> dict[str, float]:
 
 def report(result: dict[str, Any]) -> None:
     """Print a table that marks missed limits, and the fitted exponents."""
-    print(f"\nN = {result['tokens']:,}, one head of width {D}, float32, causal; {result['machine']['cpu']}")
+    print(f"\nN = {result['tokens']:,}, one head of width {D}, float32, causal")
+    print(f"kernel {result['kernel']}; {result['machine']['cpu']}")
     print(f"{'':7} {'budget':>9} {'':5} {'time':>8} {'ratio':>6} {'grown':>11}")
     for row in result["rows"]:
         budget = f"{row['mib']} MiB" if row["mib"] else "none"

@@ -281,7 +281,7 @@ def test_the_events_of_a_run_are_spans() -> None:
 
 
 def test_a_plan_that_is_cut_by_heads_shows_one_block_of_them() -> None:
-    plan = cqs.plan(*[(8, 2048, 64)] * 3, workers=7, memory="12 MiB")
+    plan = cqs.plan(*[(8, 2048, 64)] * 3, workers=7, memory="10 MiB")
     assert len(plan) > plan.workers
     assert len(plot.tile_map(plan).collections[0].get_paths()) == plan.workers**2
 

@@ -45,6 +45,15 @@ _LEVELS = (
     (256 << 10, 1024, 1024, 0.6),
     (64 << 10, 128, 128, 0.2),
 )
+_COMPILED_LEVELS = (  # the compiled kernel is almost as fast with small blocks, which leave memory for more queries
+    (2 << 20, 16384, 16384, 1.0),
+    (1 << 20, 8192, 8192, 0.99),
+    (512 << 10, 4096, 4096, 0.95),
+    (256 << 10, 4096, 4096, 0.92),
+    (256 << 10, 2048, 2048, 0.86),
+    (256 << 10, 1024, 1024, 0.78),
+    (64 << 10, 128, 128, 0.3),
+)
 _DEVICE_LEVELS = (
     (256 << 20, 1 << 20, 1 << 16, 1.0),
     (128 << 20, 1 << 18, 1 << 15, 0.98),
@@ -207,7 +216,8 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
 
     The last family of a group needs the least memory, and so does the last group.
     """
-    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else _LEVELS
+    levels = _COMPILED_LEVELS if setting.kernel == "numba" and not setting.changes_scores else _LEVELS
+    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else levels
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
     ways = [(kv_heads, replace(setting, is_spilled=s)) for kv_heads, s in product(head_choices(problem), spilling)]
     return [

@@ -11,10 +11,12 @@ __all__ = ["Rates", "Run"]
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
 _DEVICE_FLOPS = {"cudnn": 5e14, "gemm": 3e13}  # FLOP/s of recent data-centre GPUs, by kernel
 _OTHER_DEVICE_FLOPS, _DEVICE_BYTES = 5e12, 1e10  # FLOP/s of other kernels; bytes/s between host and device
-_TASK_SECONDS, _CALL_SECONDS = 2e-4, 1e-4  # overhead of each task and of each kernel call
+_TASK_SECONDS = 2e-4  # overhead of each task
+_CALL_SECONDS, _SHARED_CALL_SECONDS = 1e-4, 6e-4  # of each kernel call; of one on a CPU for which all threads wait
 _TILE_SECONDS = 4e-6  # overhead of each tile of a task; large quorums have many
 _MERGE_SECONDS = 5e-5  # overhead of each merge on a device, for one or more launches
 _SLICE_SECONDS, _CHUNKED_SECONDS = 1e-5, 8e-4  # overhead of reading a slice of a plain array, and of a chunked array
+_DECODED_BYTES = 5e8  # bytes/s of chunks that are decompressed and copied
 _BESIDES = 0.3  # part of the shorter of computing and reading that is not hidden: they overlap but share the cores
 
 
@@ -143,9 +145,11 @@ class Run:
         if not setting.is_one_by_one and self._n_tasks:  # each task has one CPU, and some have none in the last round
             seconds *= -(-self._n_tasks // setting.n_cpus) * setting.n_cpus / self._n_tasks
         is_alone = setting.has_own_threads and setting.is_one_by_one and self.flops <= SHARED_FLOPS * calls
-        return seconds * (setting.threads if is_alone else 1) + calls * _CALL_SECONDS
+        call_seconds = _SHARED_CALL_SECONDS if setting.has_own_threads and setting.is_one_by_one else _CALL_SECONDS
+        return seconds * (setting.threads if is_alone else 1) + calls * call_seconds
 
     def _reading(self, rates: Rates) -> float:
-        slice_seconds = _CHUNKED_SECONDS if self.setting.read_bytes else _SLICE_SECONDS
         slices = self.reads.slices * self.blocks if self.setting.is_staged else 0
-        return self.stored * self.moved.read / rates.bytes + slices * slice_seconds
+        if not self.setting.chunk[0]:
+            return self.moved.read / rates.bytes + slices * _SLICE_SECONDS
+        return self.stored * self.moved.read * (1 / rates.bytes + 1 / _DECODED_BYTES) + slices * _CHUNKED_SECONDS

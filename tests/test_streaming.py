@@ -1,0 +1,54 @@
+"""Tasks whose keys are streamed: which rows they compute, and how plans share a small budget."""
+
+from dataclasses import replace
+
+import numpy as np
+from budgets import masks
+from hypothesis import given
+from hypothesis import strategies as st
+
+import cqs
+from cqs.events import TileDone
+from cqs.kernels import KERNELS
+from cqs.masks import Mask, SlidingWindow
+from cqs.schedule import Grain, Setting
+from cqs.testing import assert_exact
+
+T = 1500
+Q, K, V = np.random.default_rng(0).standard_normal((3, 1, T, 8), dtype=np.float32)
+
+
+def streamed(mask: Mask | None, rows: int, keys: int, kernel: str = "numba") -> cqs.Plan:
+    plan = cqs.plan(Q, K, V, mask=mask, workers=1, strategy="tiles", kernel=kernel, return_lse=True)
+    return replace(plan, grain=Grain(None, 1, rows, keys))
+
+
+@given(masks(T), st.integers(200, T), st.integers(100, T), st.sampled_from(["numba", "numpy"]))
+def test_results_are_exact_and_all_pairs_are_reported(mask: Mask | None, rows: int, keys: int, kernel: str) -> None:
+    plan, events = streamed(mask, rows, keys, kernel), []
+    tiler, task = cqs.Tiler(plan, np.empty_like(V)), plan.task(0)
+    tiler.add(cqs.Worker.of(plan, cqs.ArraySource(Q, K, V), emit=events.append).run(task))
+    assert_exact(tiler.result().out, Q, K, V, mask=mask, lse=tiler.result().lse)
+    done = sum(event.n_rows * event.n_columns for event in events if isinstance(event, TileDone))
+    assert done == sum(len(tile.query) * len(tile.key) for tile in task.tiles)
+
+
+def test_rows_far_from_a_window_are_left_out_of_calls() -> None:
+    plan, heights = streamed(SlidingWindow(10), rows=T, keys=250), []
+
+    def attend(q: np.ndarray, *arguments: object, **options: object) -> cqs.Partial:
+        heights.append(q.shape[-2])
+        return KERNELS["numpy"].attend(q, *arguments, **options)
+
+    cqs.Worker(plan.problem, cqs.ArraySource(Q, K, V), attend, grain=plan.grain).run(plan.task(0))
+    assert len(heights) == 6
+    assert max(heights) <= 768  # 260 rows see each part, and they are trimmed in steps of 256
+
+
+def test_a_small_budget_is_not_all_spent_on_blocks_of_scores() -> None:
+    """Then few queries would fit, and chunks be decompressed again for each few."""
+    N = 40_000
+    problem = cqs.plan(*[(1, N, 64)] * 3, is_causal=True).problem
+    on_disk = Setting("numba", threads=2, in_flight=1, is_staged=True, output="written", keeps_lse=False)
+    plan = cqs.Scheduler(memory="16 MiB", setting=replace(on_disk, chunk=(1, 2048), read_bytes=2 << 20)).plan(problem)
+    assert plan.traffic.read <= 6 * problem.input_bytes(N, N)
