@@ -26,7 +26,7 @@ from cqs.types import Array
 __all__ = ["Computation", "joined"]
 
 _BETWEEN_EVENTS = 0.2  # seconds
-_TRIMMED_ROWS = 256
+_TRIM_STEP = 256  # rows
 _log = logging.getLogger("cqs")
 
 
@@ -104,7 +104,7 @@ class Computation:
                 chunk = self._take_keys(task, part, feed)
                 try:
                     for rows in parts_of(group, most_rows):
-                        seeing = self._seeing(task, rows, part)
+                        seeing = self._skip_blind_rows(task, rows, part)
                         if not seeing:
                             continue
                         local_rows = slice(seeing.start - group.start, seeing.stop - group.start)
@@ -122,8 +122,8 @@ class Computation:
         finally:
             feed.release([queries])
 
-    def _seeing(self, task: Task, rows: Group, keys: Group) -> Group:
-        """Return the rows without those at both ends that see none of the keys, and report these as done."""
+    def _skip_blind_rows(self, task: Task, rows: Group, keys: Group) -> Group:
+        """Report rows at both ends as done if they see none of the keys, and return the others."""
         seeing = _trimmed(self.problem.mask, rows.tokens, keys.tokens)
         if self.emit is not None and len(seeing) < len(rows):
             n_rows = len(rows) - len(seeing)
@@ -208,7 +208,10 @@ class Computation:
 
 
 def _trimmed(mask: Mask, rows: range, keys: range) -> range:
-    """Drop rows at both ends that see none of the keys, in steps of `_TRIMMED_ROWS`. Under a window, most rows do."""
+    """Drop rows at both ends that see none of the keys, such as those beyond a window.
+
+    Unless all rows remain, a multiple of `_TRIM_STEP` does. Fewer rows would get wider blocks than plans have counted.
+    """
     coverage = mask.classify(rows, keys)
     if coverage is not Coverage.PARTIAL or not mask.has_edges:
         return rows[:0] if coverage is Coverage.EMPTY else rows
@@ -216,10 +219,10 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     def sees(some: range) -> bool:
         return mask.classify(some, keys) is not Coverage.EMPTY
 
-    cuts = range(_TRIMMED_ROWS, len(rows), _TRIMMED_ROWS)
-    first = _TRIMMED_ROWS * bisect_left(cuts, True, key=lambda n: sees(rows[:n]))
-    stop = _TRIMMED_ROWS * (1 + bisect_left(cuts, True, key=lambda n: not sees(rows[n:])))
-    return rows[first : max(stop, first)]
+    cuts = range(_TRIM_STEP, len(rows), _TRIM_STEP)
+    first = _TRIM_STEP * bisect_left(cuts, True, key=lambda n: sees(rows[:n]))
+    stop = _TRIM_STEP * (1 + bisect_left(cuts, True, key=lambda n: not sees(rows[n:])))
+    return rows[-(stop - first) :] if stop > len(rows) else rows[first : max(stop, first)]
 
 
 def _area(bundle: Bundle) -> tuple[int, int]:

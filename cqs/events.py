@@ -134,7 +134,7 @@ class DeviceBusy(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TileDone(Event):
-    """A kernel call for some rows and columns of the scores ended, or was skipped because no query sees a key.
+    """A kernel call for some rows and columns of the scores ended, or rows were skipped because they see no column.
 
     Parameters
     ----------

@@ -59,7 +59,7 @@ class CapturedSums:
         self.of_heads[self.head] = added(self.of_heads.get(self.head, ()), gradients)
 
     def keep(self, gradients: Sequence[Array | None]) -> None:
-        """Keep the gradients of the whole call as those of the tensors. They are empty if no pair is visible."""
+        """Keep the gradients of the whole call as those of the tensors; zeros if no pair has added any."""
         for leaf, gradient in zip(self.leaves, gradients or [x.new_zeros(x.shape) for x in self.leaves], strict=True):
             leaf.grad = None if gradient is None else gradient.to(leaf.dtype)
 
@@ -113,14 +113,15 @@ def vjp_of(
             dscores, *of_leaves = torch.autograd.grad(new, [input_scores, *leaves], of_new, allow_unused=True)
         dscores = torch.zeros_like(input_scores) if dscores is None else dscores
         wide = [None if x is None else x.to(torch.promote_types(x.dtype, torch.float32)) for x in of_leaves]
-        if not all(x is None or x.isfinite().all() for x in wide) and of_new.isfinite().all() and not of_new.all():
-            wide = _of_pairs_that_count(score_mod, input_scores, queries, keys, leaves, of_new)
+        is_spoilt = not all(x is None or x.sum().isfinite() for x in wide)  # a sum, since gradients may be sparse
+        if is_spoilt and of_new.isfinite().all() and not of_new.all():
+            wide = _of_seen_pairs(score_mod, input_scores, queries, keys, leaves, of_new)
         return (dscores if is_tensor(scores) else dscores.numpy()), wide
 
     return differentiate
 
 
-def _of_pairs_that_count(
+def _of_seen_pairs(
     score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...], dnew: Array
 ) -> list[Array | None]:
     """Return the gradients of captured tensors, from the pairs where `dnew` is not 0. Takes a call for each row.
@@ -128,9 +129,9 @@ def _of_pairs_that_count(
     A function need not be defined for hidden pairs, such as `log(1 + i - j)` under a causal mask. PyTorch would add
     0 times NaN for these.
     """
-    sums: list[Array | None] = [x.new_zeros(()).expand(x.shape) for x in leaves]
-    for i, counts in enumerate(dnew != 0):
-        if counts.any():
-            vjp = vjp_of(score_mod, scores[i : i + 1, counts], q_idx[i : i + 1], k_idx[counts], leaves)
-            sums = added(sums, vjp(dnew[i : i + 1, counts])[1])
+    sums: list[Array | None] = [None for _ in leaves]
+    for i, is_seen in enumerate(dnew != 0):
+        if is_seen.any():
+            vjp = vjp_of(score_mod, scores[i : i + 1, is_seen], q_idx[i : i + 1], k_idx[is_seen], leaves)
+            sums = added(sums, vjp(dnew[i : i + 1, is_seen])[1])
     return sums

@@ -148,6 +148,16 @@ def test_a_function_may_be_undefined_for_hidden_pairs(workers: int) -> None:
     torch.testing.assert_close(gradients(lambda d: d), gradients(abs), rtol=1e-9, atol=1e-11)
 
 
+def test_gradients_may_be_sparse() -> None:
+    found = []
+    for is_sparse in (False, True):
+        torch.manual_seed(0)
+        table = torch.nn.Embedding(T, 1, sparse=is_sparse).double()
+        out = attention(*inputs(), score_mod=lambda s, b, h, i, j, table=table: s + table(j)[..., 0])
+        found.append(torch.autograd.grad(out.square().sum(), table.weight)[0].to_dense())
+    torch.testing.assert_close(*found)
+
+
 def test_gradients_are_0_if_no_pair_is_visible() -> None:
     weight = torch.ones(H, dtype=torch.float64, requires_grad=True)
     out = attention(*inputs(), mask=KeyLengths([0, 0]), score_mod=lambda s, b, h, i, j: s * weight[h])

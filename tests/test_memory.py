@@ -50,6 +50,15 @@ def test_many_heads_and_many_rows_are_projected(shape: tuple[int, ...], mask, ke
         assert tracemalloc.get_traced_memory()[1] <= projected <= 6 * MIB
 
 
+def test_a_function_of_the_only_batch_entry_is_projected() -> None:
+    q, k = np.ones((1, 16, 2048, 64), np.float32), np.ones((1, 16, 8, 64), np.float32)
+    options = {"mask": cqs.masks.Predicate(lambda b, h, i, j: j > b), "kernel": "numpy", "engine": LocalEngine(1)}
+    projected = cqs.plan(q, k, k, **options).projected_bytes
+    with traced():
+        cqs.attention(q, k, k, **options)
+        assert tracemalloc.get_traced_memory()[1] <= projected
+
+
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
 def test_masks_that_are_known_pair_by_pair_are_projected(kernel: str) -> None:
     q = np.zeros((2, 1000, 32), np.float32)

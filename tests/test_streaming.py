@@ -42,7 +42,7 @@ def test_rows_far_from_a_window_are_left_out_of_calls() -> None:
 
     cqs.Worker(plan.problem, cqs.ArraySource(Q, K, V), attend, grain=plan.grain).run(plan.task(0))
     assert len(heights) == 6
-    assert max(heights) <= 768  # 260 rows see each part, and they are trimmed in steps of 256
+    assert set(heights) <= {256, 512, 768}  # up to 260 rows see each part
 
 
 def test_a_small_budget_is_not_all_spent_on_blocks_of_scores() -> None:

@@ -108,8 +108,9 @@ class Predicate(PerHeadMask):
 
     Notes
     -----
-    The function is evaluated block by block, and never for all T x S pairs at once. It is evaluated for each batch
-    entry if it may use `b`, and for each head if it may use `h`. Only a plain Python function is known not to use them.
+    The function is evaluated block by block, and never for all T x S pairs at once. The heads of a batch entry share
+    its answers if it does not use `h`, and all heads do if it uses neither `b` nor `h`. That is only known of a plain
+    Python function.
 
     To drop empty tiles, a plan evaluates each tile of at most 2^22 pairs, summed over heads, until it is known to be
     partly visible. This takes at most half the time of computing the tile. Larger tiles are assumed to be partly
@@ -135,7 +136,7 @@ class Predicate(PerHeadMask):
 
     @property
     def is_shared(self) -> bool:
-        """Whether the function does not use the batch entry and the head, and is bound."""
+        """Whether it is bound, and its function cannot tell batch entries or heads apart."""
         return self._is_bound and not self._full
 
     def at(self, index: tuple[int, ...]) -> Mask:
@@ -143,7 +144,7 @@ class Predicate(PerHeadMask):
         if self.is_shared:
             return self._rule
         *batch, h = index
-        b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0
+        b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
         return _Rule(self.function, b, h, self._tensors)
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
@@ -151,14 +152,14 @@ class Predicate(PerHeadMask):
         heads, sample = (*batch, n_heads), (0, 0, np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
         tensors = tensors_needed(self.function, sample, lambda seen: "bool" in str(getattr(seen, "dtype", type(seen))))
         uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
-        full = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1) if uses_b or uses_h else ()
+        lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 
         def answers(level: int, number: int, q_idx: Integers, k_idx: Integers) -> Booleans:
             return _Rule(self.function, number, number, level).visible(q_idx, k_idx)
 
         if math.prod((*heads, n_queries, n_keys)) > 0:
             tensors = checked_level("mask", self.function, answers, n_queries, n_keys, tensors)
-        return replace(self, _full=full, _tensors=tensors, _is_bound=True)
+        return replace(self, _full=() if math.prod(lead) == 1 else lead, _tensors=tensors, _is_bound=True)
 
     @property
     def _rule(self) -> "_Rule":

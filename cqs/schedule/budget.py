@@ -216,8 +216,8 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
 
     The last family of a group needs the least memory, and so does the last group.
     """
-    levels = _COMPILED_LEVELS if setting.kernel == "numba" and not setting.changes_scores else _LEVELS
-    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else levels
+    on_host = _COMPILED_LEVELS if setting.kernel == "numba" and not setting.changes_scores else _LEVELS
+    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
     ways = [(kv_heads, replace(setting, is_spilled=s)) for kv_heads, s in product(head_choices(problem), spilling)]
     return [

@@ -12,7 +12,8 @@ _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the lat
 _DEVICE_FLOPS = {"cudnn": 5e14, "gemm": 3e13}  # FLOP/s of recent data-centre GPUs, by kernel
 _OTHER_DEVICE_FLOPS, _DEVICE_BYTES = 5e12, 1e10  # FLOP/s of other kernels; bytes/s between host and device
 _TASK_SECONDS = 2e-4  # overhead of each task
-_CALL_SECONDS, _SHARED_CALL_SECONDS = 1e-4, 6e-4  # of each kernel call; of one on a CPU for which all threads wait
+_CALL_SECONDS = 1e-4  # overhead of each kernel call, if other work goes on meanwhile
+_LONE_CALL_SECONDS = 6e-4  # the same on a CPU that runs one call at a time
 _TILE_SECONDS = 4e-6  # overhead of each tile of a task; large quorums have many
 _MERGE_SECONDS = 5e-5  # overhead of each merge on a device, for one or more launches
 _SLICE_SECONDS, _CHUNKED_SECONDS = 1e-5, 8e-4  # overhead of reading a slice of a plain array, and of a chunked array
@@ -145,7 +146,7 @@ class Run:
         if not setting.is_one_by_one and self._n_tasks:  # each task has one CPU, and some have none in the last round
             seconds *= -(-self._n_tasks // setting.n_cpus) * setting.n_cpus / self._n_tasks
         is_alone = setting.has_own_threads and setting.is_one_by_one and self.flops <= SHARED_FLOPS * calls
-        call_seconds = _SHARED_CALL_SECONDS if setting.has_own_threads and setting.is_one_by_one else _CALL_SECONDS
+        call_seconds = _LONE_CALL_SECONDS if setting.has_own_threads and setting.is_one_by_one else _CALL_SECONDS
         return seconds * (setting.threads if is_alone else 1) + calls * call_seconds
 
     def _reading(self, rates: Rates) -> float:
