@@ -24,8 +24,8 @@ from cqs.schedule.plan_cache import forget_plans
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow, HealthCheck.data_too_large]}
 settings.register_profile("default", max_examples=60, derandomize=True, **_COMMON)  # the same inputs each time
 settings.register_profile("ci", max_examples=12, derandomize=True, **_COMMON)
-settings.register_profile("random", max_examples=60, **_COMMON)
-settings.register_profile("long", max_examples=3000, **_COMMON)
+settings.register_profile("random", max_examples=60, derandomize=False, **_COMMON)
+settings.register_profile("long", max_examples=3000, derandomize=False, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "default"))
 
 os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, and not that of the current directory
