@@ -285,7 +285,11 @@ class Scores:
             # positions are relative to the first key, so that they lose fewer digits in the scores' dtype
             from_first = xp.astype(q_idx + (self.bias.offset - keys.start), scores.dtype)
             distances = xp.abs(from_first - xp.astype(k_idx - keys.start, scores.dtype))
-            scores = scores - self.bias.slopes[0] * distances
+            mantissa, exponent = math.frexp(slope := self.bias.slopes[0])
+            short = math.ldexp(int(mantissa * 256), exponent - 8)  # its products with distances below 65,536 are exact
+            scores = scores - (slope - short) * distances
+            distances *= short
+            scores -= distances
         elif isinstance(self.bias, Relative):
             table = xp.asarray(self.bias.table[..., self.distances(queries, keys)], device=scores.device)
             places = xp.reshape(k_idx - q_idx + (queries.stop - 1 - keys.start), (-1,))

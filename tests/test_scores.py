@@ -67,6 +67,15 @@ def test_every_option_is_exact_in_every_kernel_under_every_mask(
     assert_exact(out, q, k, v, lse=lse, **chosen)
 
 
+@pytest.mark.parametrize("kernel", ["reference", "blockwise", "numpy"])
+def test_alibi_is_exact_where_all_keys_are_far_away(kernel: str) -> None:
+    for seed in range(100):  # some miss the rule if the product of slope and distance is rounded on its own
+        rng = np.random.default_rng(seed)
+        q, k, v = (rng.standard_normal((1, 140, width)).astype(np.float32) for width in (2, 2, 1))
+        chosen = {"mask": cqs.masks.Sinks(35), "bias": ALiBi((rng.random(),))}
+        assert_exact(cqs.attention(q / 1000, k, v, kernel=kernel, **chosen), q / 1000, k, v, **chosen)
+
+
 @pytest.mark.parametrize("library", ["array_api_strict", "torch"])
 def test_options_work_on_other_libraries(library: str) -> None:
     xp = array_api_strict if library == "array_api_strict" else pytest.importorskip("torch")
