@@ -222,7 +222,9 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     cuts = range(_TRIM_STEP, len(rows), _TRIM_STEP)
     first = _TRIM_STEP * bisect_left(cuts, True, key=lambda n: sees(rows[:n]))
     stop = _TRIM_STEP * (1 + bisect_left(cuts, True, key=lambda n: not sees(rows[n:])))
-    return rows[-(stop - first) :] if stop > len(rows) else rows[first : max(stop, first)]
+    if stop > len(rows):  # the last step is incomplete, so begin earlier
+        return rows[-(stop - first) :]
+    return rows[first : max(stop, first)]
 
 
 def _area(bundle: Bundle) -> tuple[int, int]:

@@ -285,8 +285,9 @@ class Scores:
             # positions are relative to the first key, so that they lose fewer digits in the scores' dtype
             from_first = xp.astype(q_idx + (self.bias.offset - keys.start), scores.dtype)
             distances = xp.abs(from_first - xp.astype(k_idx - keys.start, scores.dtype))
+            # 8 bits of the slope times a distance below 65,536 are exact, so a large score is rounded only once
             mantissa, exponent = math.frexp(slope := self.bias.slopes[0])
-            short = math.ldexp(int(mantissa * 256), exponent - 8)  # its products with distances below 65,536 are exact
+            short = math.ldexp(int(mantissa * 256), exponent - 8)
             scores = scores - (slope - short) * distances
             distances *= short
             scores -= distances
