@@ -58,7 +58,7 @@ def attention(
         `SlidingWindow(512) & array`, or with `is_causal`. Other masks are fixed when the function is traced.
     bias : array that broadcasts to `(*B, H, T, S)`, `ALiBi` or `Relative`
         Numbers added to the scores. An array, or the table of a `Relative`, is differentiable, and its gradient has its
-        shape. To hide keys, use `mask`: gradients are not exact for a row whose biases are all about -1e9, for example.
+        shape.
     sink_logits : array that broadcasts to `(*B, H)`
         Attention-sink logits, which are differentiable.
     return_lse : bool

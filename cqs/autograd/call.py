@@ -6,6 +6,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Literal, Never, Unpack, cast, overload
 
+from cqs.autograd.passes import Changing, rest_of
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import untraced
@@ -114,8 +115,7 @@ def attention(
     `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
-    log-sum-exp of the dropped keys, and computes 16-bit tensors in float32. Hide keys by `mask`, and not by a bias of
-    -1e9: if that covers a whole row, the log-sum-exps are too imprecise.
+    log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
     """
     refuse_unknown(attention, unknown)
     for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
@@ -145,18 +145,23 @@ def attention(
     if dropout is not None:  # so that the gradients of its two calls are rounded once, after they are added
         q, k, v, sink_logits, numbers = map(_widened, (q, k, v, sink_logits, numbers))
 
-    def attend(v: Array, mask: Mask | Array | None, sinks: Array | None, is_causal: bool) -> tuple[Array, Array]:
+    def attend(
+        v: Array, mask: Mask | Array | None, sinks: Array | None, is_causal: bool = False
+    ) -> tuple[Array, Array]:
         options = {**common, "is_causal": is_causal}
         arguments = (q, k, v, options, isinstance(bias, Relative), _unchanging(mask), sinks, numbers)
         captured = cast(Any, score_mod).function.tensors if leaves_of(score_mod) else ()
         out_and_lse: tuple[Array, Array] = differentiable.apply(*arguments, *captured)
         return out_and_lse
 
+    def rest(lse: Array, mask: Mask) -> Array | float:
+        return rest_of(lse, q, k, Changing(mask, None, numbers, isinstance(bias, Relative)), common)
+
     if dropout is None:
         out, lse = attend(v, mask, sink_logits, is_causal)
     else:
         combined = AttentionProblem.of(q, k, v, mask=mask, is_causal=is_causal).mask
-        out, lse = _dropped(partial(attend, is_causal=False), v, combined, sink_logits, dropout)
+        out, lse = _dropped(attend, rest, v, combined, sink_logits, dropout)
     return (out.to(dtype), lse) if return_lse else out.to(dtype)
 
 
@@ -182,6 +187,7 @@ def _widened(x: Any) -> Any:
 
 def _dropped(
     attend: Callable[[Array, Mask, Array | None], tuple[Array, Array]],
+    rest: Callable[[Array, Mask], Array | float],
     v: Array,
     mask: Mask,
     sink_logits: Array | None,
@@ -190,7 +196,7 @@ def _dropped(
     """Compute attention with dropout by two calls without: to the keys that are kept, and to those that are dropped.
 
     The first gives weights that sum to 1. Dropout does not normalise the weights again. So they are multiplied by the
-    share of all weights that they had, which follows from the log-sum-exps of both calls.
+    share of all weights that they had, which follows from the log-sum-exps of both calls, and from their `rest`.
     """
     import torch
 
@@ -200,9 +206,11 @@ def _dropped(
     ones = v.new_ones(()).expand(*v.shape[:-1], 1)
     _, of_dropped = attend(ones, hidden, sink_logits)
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
+    top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
+    of_kept, of_dropped = ((lse - top) + rest(lse, rule) for lse, rule in ((of_kept, seen), (of_dropped, hidden)))
     share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
     # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
-    return torch.where(share > 0, out * (share / kept.probability), 0), torch.logaddexp(of_kept, of_dropped)
+    return torch.where(share > 0, out * (share / kept.probability), 0), top + torch.logaddexp(of_kept, of_dropped)
 
 
 def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:

@@ -11,13 +11,14 @@ from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.caller_functions import some_tokens
 from cqs.errors import BackendError
+from cqs.lse_rounding import is_coarse, rounding_errors
 from cqs.masks import Mask, is_json
 from cqs.problem import AttentionProblem
 from cqs.score_mod import leaves_of, made_up
 from cqs.scores import Relative, Scores
 from cqs.types import Array
 
-__all__ = ["Changing", "answers_of_some", "backward", "forward", "refuse_derivative"]
+__all__ = ["Changing", "answers_of_some", "backward", "forward", "refuse_derivative", "rest_of"]
 
 _MOST_HEADS = 8  # whose masks are compared
 
@@ -92,6 +93,20 @@ def backward(
     of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse) if asks_sinks else None
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)
+
+
+def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[str, Any]) -> Array | float:
+    """Return the rounding errors of log-sum-exps that `forward` returned, or 0 if they do not matter."""
+    import torch
+
+    q, k, lse = (x.detach() for x in (q, k, lse))
+    if not is_coarse(lse):
+        return 0.0
+    given = options | changing.options()
+    problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
+    with torch.no_grad():
+        names = "memory", "engine", "softcap", "bias", "score_mod"
+        return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
 
 
 def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> dict[str, str]:

@@ -8,6 +8,7 @@ from operator import itemgetter
 
 from cqs.backward.bias import BiasShape
 from cqs.errors import BudgetError
+from cqs.lse_rounding import BYTES_PER_ROW
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Scheduler, Setting
@@ -50,6 +51,8 @@ class BackwardCandidate:
         Whether inputs are read into memory.
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
+    has_rest : bool
+        Whether rounding errors of the log-sum-exps are recovered and used.
     """
 
     problem: AttentionProblem
@@ -59,6 +62,7 @@ class BackwardCandidate:
     setting: Setting
     is_staged: bool
     bias: BiasShape | None = None
+    has_rest: bool = False
 
     def plan(self) -> Plan:
         """Return the plan."""
@@ -93,6 +97,8 @@ class BackwardCandidate:
         waiting = result * in_flight if in_flight > 1 else 0
         scratch = max(setting.threads, setting.in_flight) * (self._scratch_bytes(call) + beside)
         objects = _BASE_BYTES + objects_bytes(setting, in_flight, sizes)
+        if self.has_rest:  # gradients of the output are copied to be scaled
+            objects += BYTES_PER_ROW * prod(p.lse_shape) + in_flight * rows * p.value_width * a
         return self.gradient_bytes + in_flight * at_once + waiting + scratch + objects + setting.cached_bytes
 
     @property
@@ -147,7 +153,7 @@ class BackwardCandidate:
 
 
 def plan_within(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None = None
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None, has_rest: bool
 ) -> Plan:
     """Return the plan of the candidate with the lowest predicted run time among those that fit the budget.
 
@@ -159,8 +165,8 @@ def plan_within(
         Scheduler with a memory budget. Its strategy, workers and setting restrict the candidates.
     inputs : sequence of Input
         Inputs that are read.
-    bias : BiasShape, optional
-        Shape of the bias, if its gradient is requested.
+    bias, has_rest
+        See `BackwardCandidate`.
 
     Raises
     ------
@@ -170,7 +176,7 @@ def plan_within(
         If no candidate fits. The message gives the smallest budget that works.
     """
     memory, workers = parse_bytes("memory", scheduler.memory), scheduler.workers
-    families = list(_families(problem, scheduler, inputs, bias))
+    families = list(_families(problem, scheduler, inputs, bias, has_rest))
     fitting = [candidate for family in families if (candidate := family.first_within(workers, memory)) is not None]
     if fitting:
         flops = problem.most_flops
@@ -193,12 +199,15 @@ class _Family:
     setting: Setting
     is_staged: bool
     bias: BiasShape | None
+    has_rest: bool
 
     def at(self, W: int) -> BackwardCandidate:
         """Return the candidate with W workers."""
         row_groups = None if self.strategy == "cqs" else max(isqrt(W), 1)
         grain = Grain(self.kv_heads, row_groups, block_bytes=self.block_bytes)
-        return BackwardCandidate(self.problem, self.strategy, W, grain, self.setting, self.is_staged, self.bias)
+        return BackwardCandidate(
+            self.problem, self.strategy, W, grain, self.setting, self.is_staged, self.bias, self.has_rest
+        )
 
     def choices(self, workers: int | None) -> Sequence[int]:
         """Return the numbers of workers to try."""
@@ -215,13 +224,13 @@ class _Family:
 
 
 def _families(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None, has_rest: bool
 ) -> Iterator[_Family]:
-    read_bytes = max(x.read_bytes for x in inputs)
+    read_bytes, is_staged = max(x.read_bytes for x in inputs), any(x.is_staged for x in inputs)
     setting = replace(scheduler.setting, read_bytes=read_bytes, cached_bytes=cached_bytes(inputs))
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
         settings = [setting, *fewer] if setting.threads > 1 else fewer
         for choice, kv_heads, block_bytes in product(settings, head_choices(problem), _SLOW):
-            yield _Family(problem, strategy, kv_heads, block_bytes, choice, any(x.is_staged for x in inputs), bias)
+            yield _Family(problem, strategy, kv_heads, block_bytes, choice, is_staged, bias, has_rest)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
+from math import prod
 from typing import Any, Literal, Never, Unpack, overload
 
 from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
@@ -21,6 +22,7 @@ from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.kernels.numba_modules import missing
+from cqs.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
@@ -30,6 +32,7 @@ from cqs.score_mod_gradients import check_differentiable
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
 from cqs.types import Array, InputLike, Namespace
+from cqs.units import parse_bytes
 
 __all__ = ["attention_backward"]
 
@@ -165,7 +168,8 @@ def attention_backward(
     numbers per head, and some blocks of scores, unless `memory` sets a limit. The gradient of a bias takes as many
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
-    key.
+    key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
+    once more to recover its rounding error, except on a GPU.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References
@@ -219,8 +223,15 @@ def attention_backward(
         scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name))
         read = [inputs.q, inputs.k, inputs.v, *opened.values()]
         shape = BiasShape.of(bias, problem) if is_asked else None
-        plan = cached_plan(scheduler, problem) if memory is None else plan_within(problem, scheduler, read, shape)
-        rows = {name: ArrayInput(x[..., None]) for name, x in (("lse", lse), ("dlse", dlse)) if x is not None}
+        has_rest = is_coarse(lse)
+        plan = (
+            cached_plan(scheduler, problem)
+            if memory is None
+            else plan_within(problem, scheduler, read, shape, has_rest)
+        )
+        rest = _rest(problem, q, k, lse, memory, runner, softcap, bias, scores) if has_rest else None
+        of_rows = {"lse": lse, "dlse": dlse, "rest": rest}
+        rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
         source = GradientSource(problem, inputs, **opened, **rows)
         worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, on_event, bias=shape)
         adder = GradientAdder(plan, like, bias if is_asked else None)
@@ -230,6 +241,18 @@ def attention_backward(
         if scores is not None and scores.captured is not None:
             scores.captured.keep(adder.captured)
         return type(gradients)(*map(hand_out, gradients))
+
+
+def _rest(
+    problem: AttentionProblem, q: InputLike, k: InputLike, lse: Array, memory: int | str | None, engine: Engine,
+    softcap: float | None, bias: Array | ALiBi | Relative | None, scores: Scores | None,
+) -> Array:  # fmt: skip
+    """Return the rounding errors of coarse log-sum-exps, within the memory of the backward pass."""
+    left = None if memory is None else parse_bytes("memory", memory) - BYTES_PER_ROW * prod(problem.lse_shape)
+    score_mod = None if scores is None else scores.score_mod
+    return rounding_errors(
+        problem, q, k, lse, memory=left, engine=engine, softcap=softcap, bias=bias, score_mod=score_mod
+    )
 
 
 def _kernel(name: str, xp: Namespace) -> str:

@@ -46,6 +46,8 @@ class GradientSource:
         The log-sum-exp, in the accumulator dtype.
     dlse : Input, `(*B, H, T, 1)`, optional
         The gradient of the log-sum-exp, if the loss depends on it.
+    rest : Input, `(*B, H, T, 1)`, optional
+        The rounding error of the log-sum-exp, if it matters.
     """
 
     problem: AttentionProblem
@@ -54,12 +56,15 @@ class GradientSource:
     dout: Input
     lse: Input
     dlse: Input | None = None
+    rest: Input | None = None
 
     def rows(self, group: Group, heads: HeadBlock | None = None) -> QueryRows:
         """Return the rows of some queries, and compute their delta, the dot product of output and output gradient.
 
         The derivative of the log-sum-exp with respect to a score is the weight of that score. So the gradient of a
         score is `weight * (dout @ value - delta + dlse)`: the gradient of the log-sum-exp is subtracted from delta.
+        Weights that are computed without the `rest` are too large by `exp(rest)`. All gradients are linear in `dout`
+        and delta, so these are divided by it instead.
         """
         lead = None if heads is None else heads.of_queries
         q, out, dout, lse = (
@@ -71,6 +76,10 @@ class GradientSource:
         if self.dlse is not None:
             dlse = self.dlse.read(lead, group.start, group.stop)
             delta = delta - defined_dlse(xp, dlse, lse)[..., 0]
+        if self.rest is not None:
+            factor = xp.exp(-self.rest.read(lead, group.start, group.stop))
+            dout, delta = xp.astype(dout, dtype, copy=True), delta * factor[..., 0]
+            dout *= factor
         return QueryRows(q, dout, lse[..., 0], delta)
 
     def keys(self, group: Group, heads: HeadBlock | None = None) -> KeyChunk:

@@ -13,6 +13,7 @@ from cqs.checks import check_inputs, check_listener, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
 from cqs.events import Emit
+from cqs.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.worker import MapWorker
@@ -128,32 +129,24 @@ def attention_map(
         if sink_logits is not None:
             checked_sink_logits(sink_logits, problem, like)
         options: dict[str, Any] = {"workers": workers, "engine": runner, "strategy": strategy}
+        changes: dict[str, Any] = {"softcap": softcap, "bias": bias, "score_mod": scores and scores.score_mod}
         if lse is None:
-            v = _no_values(problem, xp, like)
-            suited = None if scores is None else scores.score_mod
-            changes = {"softcap": softcap, "bias": bias, "score_mod": suited, "sink_logits": sink_logits}
-            _, lse = cqs.api.attention(q, k, v, return_lse=True, **rule, **changes, **options)
+            v = dummy_values(problem, like)
+            _, lse = cqs.api.attention(q, k, v, return_lse=True, sink_logits=sink_logits, **rule, **changes, **options)
         _check_lse(problem, like, lse)
+        rest = None
+        if is_coarse(lse):
+            rest = ArrayInput(rounding_errors(problem, q, k, lse, engine=runner, **changes)[..., None])
         scheduler = Scheduler(workers, strategy, setting=_setting(runner, xp, scores is not None))
         plan = cached_plan(scheduler, problem)
         adder = MapAdder(plan, bins)
         of_rows = ArrayInput(lse[..., None])
-        worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event)
+        worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event, rest=rest)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, adder.add)
         dtype = dtype_of(xp, problem.accumulator_dtype)
         with plain_arithmetic():  # small weights may underflow
             return hand_out(xp.asarray(adder.result(), dtype=dtype, device=like.device))
-
-
-def _no_values(problem: AttentionProblem, xp: Namespace, like: Array) -> Array:
-    """Return dummy values of width 1, for computing only the log-sum-exp of attention.
-
-    They are not 0, since kernels compute blocks whose results are all tiny again, with more care.
-    """
-    shape, dtype = (*problem.input_shapes["k"][:-1], 1), dtype_of(xp, problem.dtype)
-    ones = xp.ones((1,) * len(shape), dtype=dtype, device=like.device)
-    return xp.broadcast_to(ones, shape)
 
 
 def _setting(engine: Engine, xp: Namespace, changes_scores: bool) -> Setting:

@@ -34,6 +34,7 @@ def sum_weights(
     dtype: DType,
     block_bytes: int = BLOCK_BYTES,
     space: Workspace | None = None,
+    rest: Array | None = None,
 ) -> None:
     """Add the weights of some queries and keys to the sums of their bins.
 
@@ -49,6 +50,8 @@ def sum_weights(
         Accumulator, which is changed in place.
     scale, region, dtype, block_bytes, space
         See `cqs.backward.differentiate`. O(t s D) operations.
+    rest : array, `(t, 1)`, optional
+        Rounding errors of the log-sum-exps.
     """
     xp = namespace_of(q=q)
     for_q, for_scores = split_scale(scale)
@@ -64,6 +67,8 @@ def sum_weights(
             if for_scores != 1:
                 scores *= for_scores
             weights, _ = arrays.weights(scores, block_lse, region, block, pieces)
+            if rest is not None:
+                weights *= xp.exp(-rest[window, :])
             columns = np.concatenate([bins[1][piece.start : piece.stop] for piece in pieces])
             _add(xp, weights, bins[0][window], columns, sums)
 

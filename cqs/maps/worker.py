@@ -63,6 +63,8 @@ class MapWorker:
         Size of blocks of scores, as in the plan.
     emit, records
         See `cqs.Worker`.
+    rest : Input, `(*B, H, T, 1)`, optional
+        Rounding errors of the log-sum-exps, if they matter.
     """
 
     problem: AttentionProblem
@@ -74,6 +76,7 @@ class MapWorker:
     grain: Grain = Grain()  # noqa: RUF009  # frozen
     emit: Emit = None
     records: bool = False
+    rest: Input | None = None
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> MapResult:
         """Sum the weights of the tiles that the task owns.
@@ -108,7 +111,8 @@ class MapWorker:
         """Add the weights of a bundle's tiles to `sums`, for all heads."""
         p, groups = self.problem, [strip.query for strip in bundle.strips]
         region = Region.of(bundle, p.mask, self.scores)
-        q, lse = (_joined([x.read(None, g.start, g.stop) for g in groups]) for x in (self.q, self.lse))
+        q, lse = _rows(self.q, groups), _rows(self.lse, groups)
+        rest = None if self.rest is None else _rows(self.rest, groups)
         of_tokens = tuple(
             np.searchsorted(numbers, bins.numbers(_tokens(of)))
             for numbers, bins, of in zip(task_bins, self.bins, (groups, bundle.keys), strict=True)
@@ -121,7 +125,7 @@ class MapWorker:
                 sum_weights(
                     q[(*b, h, ...)], lse[(*b, h, ..., 0)], [x[(*b, h // shared, ...)] for x in keys],
                     (of_tokens[0], of_tokens[1]), sums[(*b, h)], scale=p.scale, region=region.at((*b, h)), dtype=dtype,
-                    block_bytes=self.grain.block_bytes, space=space,
+                    block_bytes=self.grain.block_bytes, space=space, rest=None if rest is None else rest[(*b, h, ...)],
                 )  # fmt: skip
 
         with compute_threads() as pool:
@@ -132,5 +136,6 @@ def _tokens(groups: Sequence[Group]) -> Integers:
     return np.fromiter(chain.from_iterable(group.tokens for group in groups), np.int64)
 
 
-def _joined(parts: Sequence[Array]) -> Array:
+def _rows(source: Input, groups: Sequence[Group]) -> Array:
+    parts = [source.read(None, group.start, group.stop) for group in groups]
     return parts[0] if len(parts) == 1 else namespace_of(q=parts[0]).concat(parts, axis=-2)

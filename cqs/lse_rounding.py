@@ -1,0 +1,101 @@
+"""Recovery of what rounding takes from very large log-sum-exps, for gradients, dropout and maps.
+
+If a bias of -1e9 hides all n keys of a row, its log-sum-exp is -1e9 + log(n), which float32 rounds to -1e9. Weights
+that are recomputed from that number are 1 instead of 1/n. Kernels know the rounding error, the `rest` of a `Partial`,
+but `cqs.attention` does not return it. So such rows are computed again.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, plain_arithmetic
+from cqs.call import Call, prepare_call
+from cqs.in_order import InOrder
+from cqs.masks import Ranges
+from cqs.partial import Partial, merge_into
+from cqs.problem import AttentionProblem
+from cqs.sources import like_of
+from cqs.sums import OutputSums
+from cqs.types import Array
+from cqs.worker import TaskResult, Worker
+
+__all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
+
+BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp, beside its call of attention
+_COARSE = 2.0**-10  # distance between adjacent numbers, from 8192 on in float32
+
+
+def is_coarse(lse: Array) -> bool:
+    """Whether some log-sum-exps are so large that their rounding changes weights by 0.05 % or more.
+
+    Always False on a GPU, whose kernels do not compute rounding errors.
+    """
+    xp = namespace_of(lse=lse)
+    return not (is_cupy(xp) or getattr(lse, "is_cuda", False)) and bool(xp.any(_coarse_rows(lse)))
+
+
+def rounding_errors(
+    problem: AttentionProblem, q: Any, k: Any, lse: Array, memory: int | str | None = None, **options: Any
+) -> Array:
+    """Return the exact log-sum-exps minus the given ones where these are coarse, and 0 elsewhere.
+
+    Parameters
+    ----------
+    problem : AttentionProblem
+        Problem of q and k, which gives mask and scale.
+    q, k : array or path
+        Queries and keys, as for `cqs.attention`.
+    lse : array, `(*B, H, T)`
+        Log-sum-exps. A row gets 0 if its keys give another number, as when that includes a sink or further keys.
+    memory, **options
+        `memory`, `softcap`, `bias`, `score_mod` and `engine`, as for `cqs.attention`.
+
+    Returns
+    -------
+    array, `(*B, H, T)`
+        Errors in the dtype of `lse`. They take 2 S D operations for each head of a query that has a coarse row.
+    """
+    xp, coarse = namespace_of(lse=lse), _coarse_rows(lse)
+    seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
+    mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
+    with prepare_call(
+        q, k, dummy_values(problem, lse), workers=None, mask=mask, is_causal=False, scale=problem.scale,
+        sink_logits=None, backend=None, devices=None, kernel="auto", strategy="auto", return_lse=True, out=None,
+        memory=memory, **options,
+    ) as call:  # fmt: skip
+        total = _merged_results(call)
+        again, rest = call.hand_out(total.lse), call.hand_out(total.rest)
+    return xp.where(coarse & (again == lse), rest, xp.zeros_like(rest))
+
+
+def dummy_values(problem: AttentionProblem, like: Array) -> Array:
+    """Return values of width 1, for computing only the log-sum-exp of attention.
+
+    They are not 0, since kernels compute blocks whose results are all tiny again, with more care.
+    """
+    xp, shape = namespace_of(like=like), (*problem.input_shapes["k"][:-1], 1)
+    ones = xp.ones((1,) * len(shape), dtype=dtype_of(xp, problem.dtype), device=like.device)
+    return xp.broadcast_to(ones, shape)
+
+
+def _coarse_rows(lse: Array) -> Array:
+    xp = namespace_of(lse=lse)
+    size = xp.abs(lse)
+    return (size >= _COARSE / xp.finfo(lse.dtype).eps) & (size < xp.inf)
+
+
+def _merged_results(call: Call) -> Partial:
+    """Run all tasks and merge their results. Unlike a `Tiler`, this keeps the `rest` of rows that are complete."""
+    problem, like = call.plan.problem, like_of(call.source.q)
+    xp = namespace_of(q=like)
+    empty = Partial.empty(xp, problem.out_shape, dtype_of(xp, problem.accumulator_dtype), like.device)
+    sums, results = OutputSums(merge_into, xp, empty), InOrder[TaskResult](call.plan)
+
+    def merge(result: TaskResult) -> None:
+        with plain_arithmetic():
+            sums.add(result.task.heads, result.task.strips, result.partials)
+
+    call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), lambda x: results.add(x, merge))
+    results.check_complete()
+    return sums.total

@@ -1,0 +1,171 @@
+"""Rows whose keys are all hidden by a bias such as -1e9: gradients, dropout and maps use weights that sum to 1."""
+
+import re
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import array_api_strict
+import numpy as np
+import pytest
+from allocations import traced
+from problems import DTYPES
+
+import cqs
+from cqs import lse_rounding
+from cqs.errors import BudgetError
+from cqs.kernels.numba_modules import missing
+from cqs.masks import Causal, Random, SlidingWindow
+
+N = 200
+LEAST = float(np.finfo(np.float32).min)
+KERNELS = ["blockwise"] + ([] if missing() else ["numba"])
+
+
+def padded(low: float = -1e9, dtype: str = "float32", n: int = N) -> tuple[np.ndarray, ...]:
+    """Return dout, q, k, v and a bias that hides the first 70 keys of one batch entry, and all keys of another.
+
+    Products of q and k are multiples of 1/16, so that every kernel rounds their sums with the bias in the same way.
+    """
+    rng = np.random.default_rng(0)
+    dout, v = rng.standard_normal((3, 4, n, 24)), rng.standard_normal((3, 2, n, 24))
+    q, k = (rng.integers(-3, 4, (3, heads, n, 16)) / 2 for heads in (4, 2))
+    bias = np.zeros((3, 1, 1, n), "float64" if dtype == "float64" else "float32")
+    bias[1, ..., :70] = bias[2] = low
+    return *(x.astype(DTYPES[dtype]) for x in (dout, q, k, v)), bias
+
+
+def weights_of(q: np.ndarray, k: np.ndarray, bias: np.ndarray, is_causal: bool = False) -> np.ndarray:
+    """Return the softmax, in float64, of scores that are rounded to the dtype of the bias."""
+    scores = (q.astype(bias.dtype) @ np.repeat(k, 2, axis=1).astype(bias.dtype).mT / 4 + bias).astype(np.float64)
+    scores = np.where(np.tri(*scores.shape[-2:], dtype=bool) | (not is_causal), scores, -np.inf)
+    weights = np.exp(scores - scores.max(axis=-1, keepdims=True))
+    return weights / weights.sum(axis=-1, keepdims=True)
+
+
+def expected(*arrays: np.ndarray, is_causal: bool = False, dlse: Any = 0.0) -> list[np.ndarray]:
+    """Return dq, dk, dv and dbias by the derivative of that softmax."""
+    weights = weights_of(arrays[1], arrays[2], arrays[4], is_causal)
+    dout, q, k, v = (x.astype(np.float64) for x in arrays[:4])
+    dweights = dout @ np.repeat(v, 2, axis=1).mT
+    dscores = weights * (dweights - (weights * dweights).sum(axis=-1, keepdims=True) + dlse)
+    dk, dv = (x.reshape(3, 2, 2, *x.shape[2:]).sum(axis=2) for x in (dscores.mT @ q / 4, weights.mT @ dout))
+    return [dscores @ np.repeat(k, 2, axis=1) / 4, dk, dv, dscores.sum(axis=(1, 2), keepdims=True)]
+
+
+def assert_close(got: Any, wanted: Any, tolerance: float = 2e-5) -> None:
+    for x, y in zip(got, wanted, strict=True):
+        assert abs(np.asarray(x, np.float64) - np.asarray(y)).max() <= tolerance * abs(np.asarray(y)).max()
+
+
+@pytest.mark.parametrize("low", [-1e4, -1e6, -1e7, -1e8, -1e9, LEAST])
+@pytest.mark.parametrize("is_causal", [False, True])
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_gradients_are_those_of_the_softmax(kernel: str, is_causal: bool, low: float) -> None:
+    arrays = dout, q, k, v, bias = padded(low)
+    dlse = np.random.default_rng(1).standard_normal(q.shape[:-1], dtype=np.float32)
+    wanted = expected(*arrays, is_causal=is_causal, dlse=dlse[..., None])
+    for workers in (1, 7):
+        options: dict[str, Any] = {"bias": bias, "is_causal": is_causal, "workers": workers}
+        results = cqs.attention(q, k, v, return_lse=True, **options)
+        got = cqs.attention_backward(dout, q, k, v, *results, dlse=dlse, kernel=kernel, return_dbias=True, **options)
+        assert_close(got, wanted)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "low", "tolerance"),
+    [("float64", float(np.finfo(np.float64).min), 1e-13), ("float16", -65504.0, 2e-3), ("bfloat16", LEAST, 2e-2)],
+)
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_other_dtypes(kernel: str, dtype: str, low: float, tolerance: float) -> None:
+    arrays = dout, q, k, v, bias = padded(low, dtype)
+    results = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    got = cqs.attention_backward(dout, q, k, v, *results, bias=bias, kernel=kernel)
+    assert_close(got, expected(*arrays)[:3], tolerance)
+
+
+def test_array_api() -> None:
+    dout, q, k, v, bias = map(array_api_strict.asarray, padded())
+    results = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    got = cqs.attention_backward(dout, q, k, v, *results, bias=bias)
+    assert_close(map(np.from_dlpack, got), expected(*padded())[:3])
+
+
+def test_files_and_an_executor(tmp_path: Path) -> None:
+    arrays = dout, q, k, v, bias = padded()
+    out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    paths = [tmp_path / f"{n}.npy" for n in range(5)]
+    for path, array in zip(paths, (dout, q, k, v, out), strict=True):
+        np.save(path, array)
+    with ThreadPoolExecutor(2) as engine:
+        assert_close(cqs.attention_backward(*paths, lse, bias=bias, engine=engine), expected(*arrays)[:3])
+
+
+@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(300)])
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_the_smallest_budget_holds(kernel: str, mask: Any) -> None:
+    dout, q, k, v, bias = padded(n=1000)
+    arguments = dout, q, k, v, *cqs.attention(q, k, v, bias=bias, mask=mask, return_lse=True)
+    options: dict[str, Any] = {"bias": bias, "mask": mask, "kernel": kernel}
+    wanted = cqs.attention_backward(*arguments, **options)
+    with pytest.raises(BudgetError) as refusal:
+        cqs.attention_backward(*arguments, memory=1, **options)
+    least = cqs.units.parse_bytes("memory", re.findall(r"at least (\S+ \w+)", str(refusal.value))[0])
+    with traced():
+        got = cqs.attention_backward(*arguments, memory=least, **options)
+        assert tracemalloc.get_traced_memory()[1] <= least
+    assert_close(got, wanted)
+
+
+def test_a_sink_keeps_its_weight() -> None:
+    dout, q, k, v, _ = padded()
+    results = cqs.attention(q, k, v, sink_logits=np.full(4, 1e9, np.float32), return_lse=True)
+    assert not any(x.any() for x in cqs.attention_backward(dout, q, k, v, *results))
+
+
+def test_usual_rows_are_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    dout, q, k, v, bias = (x[:2] for x in padded())
+    options: dict[str, Any] = {"bias": bias, "mask": np.arange(N)[:, None] > 3}  # some log-sum-exps are -inf
+    monkeypatch.delattr(lse_rounding, "prepare_call")
+    cqs.attention_backward(dout, q, k, v, *cqs.attention(q, k, v, return_lse=True, **options), **options)
+
+
+@pytest.mark.parametrize("low", [-1e6, -1e9, LEAST])
+@pytest.mark.parametrize("workers", [1, 7])
+def test_maps(workers: int, low: float) -> None:
+    _, q, k, _, bias = padded(low)
+    got = cqs.attention_map(q, k, rows=N // 2, columns=N, bias=bias, is_causal=True, workers=workers)
+    assert_close([got], [weights_of(q, k, bias, True).reshape(3, 4, N // 2, 2, N).mean(axis=3)])
+
+
+@pytest.mark.parametrize("low", [-1e7, -1e9, LEAST])
+@pytest.mark.parametrize("dropout_p", [0.0, 0.2])
+@pytest.mark.parametrize("by_function", [False, True])
+def test_autograd_with_dropout(by_function: bool, dropout_p: float, low: float) -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.autograd import attention
+
+    dout, q, k, v, bias = map(torch.from_numpy, padded(low))
+    leaves = [x.requires_grad_() for x in (q, k, v, bias)]
+    changes: dict[str, Any] = {"bias": bias}
+    if by_function:
+        changes = {"score_mod": lambda score, b, h, i, j: score + bias[b, 0, 0, j]}
+    out, lse = attention(q, k, v, is_causal=True, dropout_p=dropout_p, seed=3, return_lse=True, **changes)
+
+    rule, tokens = Random(1 - dropout_p, 3).bind((3,), 4, N, N), np.arange(N)
+    kept = np.reshape([rule.at(head).visible(tokens[:, None], tokens) for head in np.ndindex(3, 4)], (3, 4, N, N))
+    scores = (q @ k.repeat_interleave(2, 1).mT / 4 + bias).masked_fill(torch.ones(N, N).triu(1) > 0, -torch.inf)
+    plain = (scores.softmax(-1) * torch.from_numpy(kept) / (1 - dropout_p)) @ v.repeat_interleave(2, 1)
+    plain_lse = (scores - scores.amax(-1, keepdim=True).detach()).logsumexp(-1)  # has the same gradient
+    got, wanted = (torch.autograd.grad(x, leaves, (dout, dout[..., 0])) for x in ((out, lse), (plain, plain_lse)))
+    assert_close([out.detach(), *got], [plain.detach(), *wanted])
+
+
+def test_jax() -> None:
+    jax = pytest.importorskip("jax")
+    from cqs.jax import attention
+
+    dout, q, k, v, bias = map(jax.numpy.asarray, padded())
+    gradients = jax.jit(jax.grad(lambda *x: (attention(*x[:3], bias=x[3]) * dout).sum(), argnums=range(4)))
+    assert_close(gradients(q, k, v, bias), expected(*padded()))
