@@ -67,13 +67,13 @@ def attend(
     See `cqs.kernels.Attend` for the arguments. Beyond the result, each thread holds at most 16 MiB with the default
     `block_bytes`, and less with smaller blocks.
 
-    The NumPy kernel computes calls whose scores are changed in a way that `is_compiled` rejects.
-    In smaller blocks, it also computes byte-swapped arrays, heads of width 0, scales that `can_scale` rejects, and
-    single blocks whose results are not finite or all tiny.
+    The NumPy kernel computes calls with a `score_mod`. In smaller blocks, it also computes other changes that
+    `is_compiled` rejects, byte-swapped arrays, heads of width 0, scales that `can_scale` rejects, and single blocks
+    whose results are not finite or all tiny.
     """
     if _is_computed(q, chunks, scale, region):
         return _Call.of(q, chunks, scale, region, block_bytes).computed(threads)
-    if is_compiled(region):
+    if region is None or region.scores is None or region.scores.score_mod is None:
         block_bytes = careful_bytes(block_bytes)
     return numpy_threads.attend(q, chunks, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
 

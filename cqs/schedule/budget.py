@@ -216,7 +216,7 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
 
     The last family of a group needs the least memory, and so does the last group.
     """
-    on_host = _COMPILED_LEVELS if setting.kernel == "numba" and not setting.changes_scores else _LEVELS
+    on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
     levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
     ways = [(kv_heads, replace(setting, is_spilled=s)) for kv_heads, s in product(head_choices(problem), spilling)]

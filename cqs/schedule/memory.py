@@ -120,7 +120,8 @@ def footprint(
         return _on_device(problem, call, sizes, grain, setting, rows_pending, slots)
     threads, in_flight = max(setting.threads, setting.in_flight), setting.in_flight
     sharing = threads if setting.has_own_threads and call.shape.is_shared else 1
-    kernel = scratch_bytes(setting.kernel, call.shape, grain.block_bytes, setting.changes_scores)
+    kernels = {setting.kernel, setting.computing_kernel}
+    kernel = max(scratch_bytes(name, call.shape, grain.block_bytes, setting.changes_scores) for name in kernels)
     kernel *= max(in_flight, sharing)  # threads do not share small calls, but several may run at once
     joined = sizes.bundle_rows * call.query_bytes if sizes.is_bundled else 0  # small strips that share a call
     result_bytes = sizes.query_rows * call.row_bytes

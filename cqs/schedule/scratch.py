@@ -210,14 +210,13 @@ def scratch_bytes(kernel: str, call: CallShape, block_bytes: int = BLOCK_BYTES, 
     block_bytes : int
         See `Grain`.
     changes_scores : bool
-        Whether scores are changed before the mask is applied. A `score_mod` is assumed to allocate six blocks.
+        Whether scores are changed before the mask is applied. A `score_mod` is assumed to allocate six blocks. The
+        bound of "numba" does not include it, since that kernel passes it on to "numpy".
     """
     if 0 in (call.n_queries, call.n_keys, call.n_heads):
         return 0
     if kernel in ("numba", "numpy"):
-        compiled = _numba(call, block_bytes, changes_scores) if kernel == "numba" else 0
-        is_numpy = kernel == "numpy" or changes_scores  # a `score_mod` is computed by the NumPy kernel
-        return max(compiled, _numpy(call, block_bytes, changes_scores) if is_numpy else 0)
+        return (_numba if kernel == "numba" else _numpy)(call, block_bytes, changes_scores)
     if kernel == "gemm":
         return gemm_bytes(call, block_bytes, changes_scores)
     if kernel == "cudnn":

@@ -82,6 +82,8 @@ class Setting:
         Whether the results of tasks are saved in a job directory, and may be loaded from there.
     changes_scores : bool
         Whether scores are modified (softcap, bias, `score_mod`), which needs temporary blocks of scores.
+    has_no_score_mod : bool
+        Whether these changes are known to be only a soft cap and a bias. The compiled kernel needs no blocks for those.
     differentiates_scores : bool
         Whether gradients pass through a `score_mod`, which needs further blocks.
     has_sink_logits : bool
@@ -111,6 +113,7 @@ class Setting:
     is_spilled: bool = False
     keeps_results: bool = False
     changes_scores: bool = False
+    has_no_score_mod: bool = False
     differentiates_scores: bool = False
     has_sink_logits: bool = False
     read_bytes: int = 0
@@ -149,6 +152,11 @@ class Setting:
     def has_own_threads(self) -> bool:
         """Whether the kernel computes NumPy arrays on its own thread pool."""
         return self.kernel in ("numba", "numpy")
+
+    @property
+    def computing_kernel(self) -> str:
+        """Name of the kernel that computes the blocks: the compiled one passes a `score_mod` on to NumPy's."""
+        return "numpy" if self.kernel == "numba" and self.changes_scores and not self.has_no_score_mod else self.kernel
 
     @property
     def shares_tasks(self) -> bool:
