@@ -81,8 +81,9 @@ def _proof_lines(cover: DifferenceCover) -> list[str]:
     lines = [f"{cover.size} elements cover Z_{cover.modulus}: {_listed(cover.base)}", ""]
     lines += [f"Proof, each step checked ({cover.construction}):"]
     lines += [f"  {number}. {step}" for number, step in enumerate(cover.certificate.steps(), start=1)]
-    lines += ["Here theta(x) is the sum of x^a over the elements a.", "", str(cover.minimality)]
-    return lines + [f"  {number}. {step}" for number, step in enumerate(cover.minimality.steps(), start=1)]
+    lines += ["Here theta(x) is the sum of x^a over the elements a.", ""]
+    steps = [f"  {number}. {step}" for number, step in enumerate(cover.minimality.steps(), start=1)]
+    return [*lines, "Proof that no cover is smaller:" if steps else str(cover.minimality), *steps]
 
 
 def _json_proof(cover: DifferenceCover) -> dict[str, Any]:
