@@ -12,6 +12,7 @@ import numpy as np
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.call import Call, prepare_call
 from cqs.in_order import InOrder
+from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Ranges
 from cqs.partial import Partial, merge_into
 from cqs.problem import AttentionProblem
@@ -23,16 +24,12 @@ from cqs.worker import TaskResult, Worker
 __all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
 
 BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp, beside its call of attention
-_COARSE = 2.0**-10  # distance between adjacent numbers, from 8192 on in float32
 
 
 def is_coarse(lse: Array) -> bool:
-    """Whether some log-sum-exps are so large that their rounding changes weights by 0.05 % or more.
-
-    Always False on a GPU, whose kernels do not compute rounding errors.
-    """
+    """Whether there are `coarse_rows`. Always False on a GPU, whose kernels do not compute rounding errors."""
     xp = namespace_of(lse=lse)
-    return not (is_cupy(xp) or getattr(lse, "is_cuda", False)) and bool(xp.any(_coarse_rows(lse)))
+    return not (is_cupy(xp) or getattr(lse, "is_cuda", False)) and bool(xp.any(coarse_rows(lse)))
 
 
 def rounding_errors(
@@ -56,7 +53,7 @@ def rounding_errors(
     array, `(*B, H, T)`
         Errors in the dtype of `lse`. They take 2 S D operations for each head of a query that has a coarse row.
     """
-    xp, coarse = namespace_of(lse=lse), _coarse_rows(lse)
+    xp, coarse = namespace_of(lse=lse), coarse_rows(lse)
     seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
     with prepare_call(
@@ -77,12 +74,6 @@ def dummy_values(problem: AttentionProblem, like: Array) -> Array:
     xp, shape = namespace_of(like=like), (*problem.input_shapes["k"][:-1], 1)
     ones = xp.ones((1,) * len(shape), dtype=dtype_of(xp, problem.dtype), device=like.device)
     return xp.broadcast_to(ones, shape)
-
-
-def _coarse_rows(lse: Array) -> Array:
-    xp = namespace_of(lse=lse)
-    size = xp.abs(lse)
-    return (size >= _COARSE / xp.finfo(lse.dtype).eps) & (size < xp.inf)
 
 
 def _merged_results(call: Call) -> Partial:

@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
 from cqs.judging import Judgement, Rounding, judge_out, judged_by_few
+from cqs.kernels.recomputed_weights import coarse_rows, unseeing
 from cqs.oracle import EVALUATIONS
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats
@@ -73,7 +74,8 @@ class BackwardFormula:
         """Evaluate n times in the dtype of scores, with weights computed from the log-sum-exp as in a backward pass.
 
         A backward pass computes weights as `exp(score - lse)`, where `lse` was rounded, and comes from scores with
-        other rounding errors. Here it is the log-sum-exp of the previous evaluation.
+        other rounding errors. Here it is the log-sum-exp of the previous evaluation. Where it is huge, and this
+        evaluation has the same, its rounding error is recovered, as by `cqs.lse_rounding`.
         """
         q, rng = self.q.astype(self._dtype), np.random.default_rng(0)
         evaluations, lse = [], None
@@ -84,7 +86,7 @@ class BackwardFormula:
             side = _Evaluation(near, for_q, for_scores)
             if lse is not None:
                 evaluations.append(self._gradients(side, lse))
-            lse = self._log_sum_exp(self._scores(side)[1])
+            lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
         return evaluations
 
     @property
@@ -137,10 +139,14 @@ class BackwardFormula:
     def _weights(self, side: _Evaluation, lse: Floats | None = None) -> tuple[Floats, Any]:
         """Return the weights, and the derivatives of the soft cap at the scores."""
         scores, changed_scores = self._scores(side)
-        lse = self._log_sum_exp(changed_scores) if lse is None else lse
+        shift, logarithm = self._shift_and_logarithm(changed_scores)
         with np.errstate(all="ignore"):
             slopes = 1 if self.softcap is None else 1 / np.cosh(scores / scores.dtype.type(self.softcap)) ** 2
-            return np.exp(changed_scores - np.where(lse == -np.inf, np.inf, lse)), slopes
+            weights = np.exp((changed_scores - shift) - unseeing(np, logarithm))
+            if lse is not None:
+                is_recovered = coarse_rows(lse) & (lse == shift + logarithm)
+                weights = np.where(is_recovered, weights, np.exp(changed_scores - unseeing(np, lse)))
+            return weights, slopes
 
     def _gradients(self, side: _Evaluation, lse: Floats | None = None, of_magnitudes: bool = False) -> list[Floats]:
         """Evaluate the formula, or with `of_magnitudes` the same sums over the magnitudes of all terms."""
@@ -163,16 +169,15 @@ class BackwardFormula:
         by_key = dproducts.swapaxes(-1, -2) @ q, weights.swapaxes(-1, -2) @ dout
         return [scale * (dproducts @ k), scale * by_key[0].sum(-3), by_key[1].sum(-3), *of_bias]
 
-    def _log_sum_exp(self, scores: Floats) -> Floats:
-        """Return the log-sum-exp of each row, `(..., T, 1)`; -inf for rows without visible scores or sinks."""
+    def _shift_and_logarithm(self, scores: Floats) -> tuple[Floats, Floats]:
+        """Return two terms of each row's log-sum-exp, `(..., T, 1)`: -inf in all without visible scores or sinks."""
         top = scores.max(-1, keepdims=True, initial=-np.inf)
         sinks = None if self.sink_logits is None else self.sink_logits.astype(scores.dtype)
         top = top if sinks is None else np.maximum(top, sinks)
         shift = np.where(top == -np.inf, 0, top)
         with np.errstate(all="ignore"):
             total = np.exp(scores - shift).sum(-1, keepdims=True)
-            lse: Floats = shift + np.log(total if sinks is None else total + np.exp(sinks - shift))
-            return lse
+            return shift, np.log(total if sinks is None else total + np.exp(sinks - shift))
 
 
 def _summed(dscores: Floats, shape: tuple[int, ...], is_relative: bool) -> Floats:

@@ -4,13 +4,22 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from cqs.backend.arrays import is_numpy
+from cqs.backend.arrays import is_numpy, namespace_of
 from cqs.backend.threads import Workspace
 from cqs.kernels.region import Hidden, Region
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.types import Array, Booleans, DType, Namespace
 
-__all__ = ["Blocks", "set_hidden", "unseeing"]
+__all__ = ["Blocks", "coarse_rows", "set_hidden", "unseeing"]
+
+_COARSE = 2.0**-10  # distance between adjacent numbers, from 8192 on in float32
+
+
+def coarse_rows(lse: Array) -> Array:
+    """Return which log-sum-exps are so large that their rounding may change weights by 0.05 % or more."""
+    xp = namespace_of(lse=lse)
+    size = xp.abs(lse)
+    return (size >= _COARSE / xp.finfo(lse.dtype).eps) & (size < xp.inf)
 
 
 def unseeing(xp: Namespace, lse: Array) -> Array:
