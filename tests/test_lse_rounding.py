@@ -17,6 +17,7 @@ from cqs import lse_rounding
 from cqs.errors import BudgetError
 from cqs.kernels.numba_modules import missing
 from cqs.masks import Causal, Random, SlidingWindow
+from cqs.testing import assert_exact_gradients
 
 N = 200
 LEAST = float(np.finfo(np.float32).min)
@@ -85,6 +86,16 @@ def test_other_dtypes(kernel: str, dtype: str, low: float, tolerance: float) -> 
     assert_close(got, expected(*arrays)[:3], tolerance)
 
 
+@pytest.mark.parametrize(("dtype", "low"), [("float32", LEAST), ("float64", -1e300)])
+def test_the_rule_accepts_these_gradients_and_no_larger_ones(dtype: str, low: float) -> None:
+    dout, q, k, v, bias = padded(low, dtype)
+    dq, dk, dv = cqs.attention_backward(dout, q, k, v, *cqs.attention(q, k, v, bias=bias, return_lse=True), bias=bias)
+    assert_exact_gradients((dq, dk, dv), dout, q, k, v, bias=bias)
+    dv[2] *= 1.001
+    with pytest.raises(AssertionError, match="dv is off"):
+        assert_exact_gradients((dq, dk, dv), dout, q, k, v, bias=bias)
+
+
 def test_array_api() -> None:
     dout, q, k, v, bias = map(array_api_strict.asarray, padded())
     results = cqs.attention(q, k, v, bias=bias, return_lse=True)
@@ -116,6 +127,17 @@ def test_the_smallest_budget_holds(kernel: str, mask: Any) -> None:
         got = cqs.attention_backward(*arguments, memory=least, **options)
         assert tracemalloc.get_traced_memory()[1] <= least
     assert_close(got, wanted)
+
+
+@pytest.mark.skipif(missing() is not None, reason="needs Numba")
+@pytest.mark.parametrize(("dtype", "scale"), [("float32", 1.7e7), ("float32", 1.1e10), ("float64", 1.1e10)])
+@pytest.mark.parametrize("workers", [1, 7])
+def test_hard_attention_gives_each_gradient_to_one_value(workers: int, dtype: str, scale: float) -> None:
+    dout, q, k, v = np.random.default_rng(0).integers(-300, 300, (4, 1, N, 8)).astype(dtype)  # products are exact
+    results = cqs.attention(q, k, v, scale=scale, workers=workers, return_lse=True)
+    got = cqs.attention_backward(dout, q, k, v, *results, scale=scale, workers=workers)
+    is_best = q @ k.mT == (q @ k.mT).max(axis=-1, keepdims=True)
+    assert_close([got.dv], [(is_best / is_best.sum(axis=-1, keepdims=True)).mT @ dout])
 
 
 def test_a_sink_keeps_its_weight() -> None:

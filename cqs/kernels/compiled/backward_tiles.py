@@ -11,18 +11,19 @@ from cqs.schedule.scratch import TILE_KEYS
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .functions import exp, lifted_exp2, tanh
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
-from .number import ITEM, REAL, as_real
+from .number import ITEM, REAL, ROUNDED, as_real
 from .products import multiply
 from .reading import ROW, TOKEN_BYTES, padded
 from .rounding import round_as_before, round_small_to_zero
 from .scores import change_scores
-from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, any_less, compiled, inlined, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
 _ZERO, _ONE, _FOUR = as_real(0), as_real(1), as_real(4)
 _LOG2_E = as_real(1.4426950408889634)
 _MOST, _NAN = as_real(60), as_real(np.nan)  # exponents above this are impossible, and become NaN
+_ROUNDED, _INFINITY = as_real(ROUNDED), as_real(np.inf)
 
 
 class BackwardPanel(NamedTuple):
@@ -69,11 +70,20 @@ def _weigh(tile, n_keys, n_vectors, factor, lse):
 
     A weight above 2^60 is impossible if the log-sum-exp belongs to these scores. It becomes NaN, so that array code
     computes the rows.
+
+    Scores are usually not rounded before the log-sum-exp is subtracted. Huge ones are, as in the forward pass, since
+    their rounding error would change weights by many times.
     """
-    times, log2_e, most, nan = spread(factor), spread(_LOG2_E), spread(_MOST), spread(_NAN)
+    zero, log2_e, most, nan, huge = spread(_ZERO), spread(_LOG2_E), spread(_MOST), spread(_NAN), spread(_ROUNDED)
     for n in range(n_vectors):
         offset = n * VECTOR_BYTES
-        level = load(lse + offset)
+        level, times = load(lse + offset), spread(factor)
+        size = where_less(level, zero, zero - level, where_less(level, spread(_INFINITY), level, zero))
+        if any_less(huge, size):
+            first, times = where_less(huge, size, times, spread(_ONE)), where_less(huge, size, spread(_ONE), times)
+            for i in range(n_keys):
+                place = tile + i * ROW + offset
+                store(load(place) * first, place)
         for i in range(n_keys):
             place = tile + i * ROW + offset
             power = (load(place) * times - level) * log2_e

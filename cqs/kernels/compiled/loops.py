@@ -21,7 +21,7 @@ from .dots import are_few
 from .functions import LIFT
 from .hiding import Flags
 from .joined import join_keys
-from .number import IS_DOUBLE, ITEM, LIMITS, REAL, as_real
+from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, write
@@ -36,7 +36,6 @@ __all__ = ["attend", "has_amx", "padded", "room_size"]
 _FOLD_KEYS = 3072  # keys per partial sum: short sums, and short sums of those, are more accurate
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
 _LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
-_ROUNDED = 2.0 ** (LIMITS.nmant + 1)  # scores from this on are rounded, see `_log_sum`
 _TO_ONE = as_real(2.0 ** (-LIMITS.minexp - LIMITS.nmant - 7))  # scales the bound between small and large results to 1
 _NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
 _NAN = as_real(np.nan)
@@ -199,15 +198,15 @@ def _rows_of_sums(panel, sums, rows):
     return rows
 
 
-@compiled(UniTuple(REAL, 2)(float64, float64))
-def _log_sum(top, total):
-    """Return a log-sum-exp and its rounding error, given the largest score and the sum of the weights.
+@compiled(UniTuple(REAL, 2)(REAL, float64, float64))
+def _log_sum(top, scale, total):
+    """Return a log-sum-exp and its rounding error, given the largest product, its factor, and the sum of weights.
 
     Scores that are so large that numbers are 2 apart, 2^24 in float32, are first rounded, as in the plain formula.
     Otherwise, their rounding error would leave no digits for the logarithm of the sum. So equal scores have equal
     weights in every partial result.
     """
-    score = top if abs(top) < _ROUNDED else np.float64(as_real(top))
+    score = top * scale if abs(top * scale) < ROUNDED else np.float64(top * as_real(scale))
     logarithm, lost = (np.log2(total) - LIFT) * _LN2, 0.0
     if IS_DOUBLE:  # it has a rounding error, too, which is found by exponentiating it again
         total = total * _LOWER
@@ -233,7 +232,7 @@ def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
         counts = total != 0  # 0 if it sees no key, or a bias of -inf hides all; then only NaN is reported
         row_flags = _divide(sums + j * panel.width * ITEM, place, width, total if counts else _ONE)
         flags |= row_flags if counts else row_flags & _NOT_FINITE
-        lse[h, row], rest[h, row] = _log_sum(top * scale, total) if counts else (_NOTHING, _ZERO)
+        lse[h, row], rest[h, row] = _log_sum(top, scale, total) if counts else (_NOTHING, _ZERO)
         r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
     return flags
 

@@ -71,6 +71,16 @@ def _add_rows(tile, n_keys, n_vectors, rows, square):
                 store(load(place) + load(square + i * VECTOR_BYTES), place)
 
 
+@compiled(void(int64, int64, int64, int64))
+def _add_to_keys(tile, n_keys, n_vectors, numbers):
+    """Add one number for each key to its row of a tile."""
+    for i in range(n_keys):
+        number = spread(read(numbers + i * ITEM, _ZERO))
+        for n in range(n_vectors):
+            place = tile + i * ROW + n * VECTOR_BYTES
+            store(load(place) + number, place)
+
+
 @compiled(void(CHANGE_TYPE, int64, int64, int64, int64, int64, int64, int64, int64))
 def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room):
     """Turn a tile of products into scores, in place.
@@ -93,20 +103,24 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
     """
     n_vectors, rows = -(-n_lanes // LANES), room + PANEL * ITEM
     _scale(tile, n_keys, n_vectors, change.factor, change.cap)
-    row = lane % n_rows
-    for j in range(padded(n_lanes) if change.slope != _ZERO or change.bias != 0 else 0):
+    row, has_rows = lane % n_rows, change.bias != 0 and change.bias_row != 0
+    for j in range(padded(n_lanes) if change.slope != _ZERO or has_rows else 0):
         token = read(tokens + row * TOKEN_BYTES, np.int64(0))
         if change.slope != _ZERO:
             write(as_real(token + change.offset - key_token), room + j * ITEM)
-        if change.bias != 0:
+        if has_rows:
             place = change.bias + token * change.bias_row + key_token * change.bias_item
             n_here = n_keys if j < n_lanes else 0
             copy_row(place, change.bias_item, change.bias_kind, n_here, _ONE, rows + j * _KEYS_BYTES, padded(n_keys))
         row = row + 1 if row + 1 < n_rows else 0
     if change.slope != _ZERO:
         _subtract_distances(tile, n_keys, n_vectors, change.slope, room)
-    if change.bias != 0:
+    if has_rows:
         _add_rows(tile, n_keys, n_vectors, rows, rows + PANEL * _KEYS_BYTES)
+    elif change.bias != 0:  # the same for all queries, as for padding
+        place = change.bias + key_token * change.bias_item
+        copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, rows, padded(n_keys))
+        _add_to_keys(tile, n_keys, n_vectors, rows)
     first, stop = change.first_hash, change.end_hash
     if first < stop:
         hide_at_random(change.state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room)
