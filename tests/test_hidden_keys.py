@@ -88,3 +88,29 @@ def test_joined_keys_are_hidden_likewise() -> None:
         np.testing.assert_array_equal(
             np.isneginf(found[:n]), np.broadcast_to(expected[here : here + n, None], (n, PANEL))
         )
+
+
+@pytest.mark.parametrize("n_queries", [1, 30, N])
+@pytest.mark.parametrize("dtype", ["float64", "float16"])
+def test_compiled_loops_compute_missing_values_and_padding(
+    monkeypatch: pytest.MonkeyPatch, dtype: str, n_queries: int
+) -> None:
+    loops = compiled("loops")
+    if loops is None or (loops.has_amx() and dtype != "float64"):
+        pytest.skip("needs Numba, and products without AMX")
+    q, dout = RNG.standard_normal((2, 4, n_queries, 20)).astype(dtype)
+    k, v = RNG.standard_normal((2, 2, N, 20)).astype(dtype)
+    is_text = np.arange(n_queries) % 7 != 3
+    mask = Dense(KNOWN[None]) & Dense(is_text[:, None])
+
+    def results() -> list[np.ndarray]:
+        out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True)
+        return [out, lse, *cqs.attention_backward(dout, q, k, v, out, lse, mask=mask)]
+
+    expected = results()
+    k[:, ~KNOWN], v[:, ~KNOWN], q[:, ~is_text], dout[:, ~is_text] = np.inf, np.nan, np.nan, np.nan
+    monkeypatch.delattr("cqs.kernels.numba._Call._attend_carefully")
+    monkeypatch.delattr("cqs.backward.numba.Call.differentiate_carefully")
+    v.flags.writeable = k.flags.writeable = False
+    assert all(map(np.array_equal, results(), expected))
+    assert np.isnan(v[:, ~KNOWN]).all()  # only copies are cleared

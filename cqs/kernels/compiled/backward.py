@@ -16,7 +16,7 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 from .backward_bias import BiasSums
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .functions import LIFT
-from .hiding import Flags, Keys, hidden_where, seen_where
+from .hiding import Flags, Keys, clear_hidden, hidden_where, seen_where
 from .number import ITEM, REAL, as_real
 from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
@@ -128,18 +128,30 @@ def _panel(block, n):
     )  # fmt: skip
 
 
+@compiled(void(int64, int64, int64, int64))
+def _clear_lane(rows, columns, width, j):
+    """Set the numbers of a lane to 0, in both of their copies."""
+    fill(rows + j * padded(width) * ITEM, padded(width), _ZERO)
+    for e in range(width):
+        write(_ZERO, columns + e * ROW + j * ITEM)
+
+
 @compiled(void(PANEL_TYPE, int64, int64, int64, int64, int64))
 def _note_rows(panel, lse, delta, head, first_row, head_bytes):
     """Write log-sum-exp and delta of each lane.
 
-    The log-sum-exp is infinite for lanes that see no key, and for those that fill the last vector.
+    The log-sum-exp is infinite for lanes that see no key, and for those that fill the last vector. Rows that see
+    no key are cleared, since padding may hold NaN.
     """
     r, i = divmod(panel.lane, panel.n_rows)
     for j in range(padded(panel.n_lanes)):
         is_lane, place = j < panel.n_lanes, (head + r) * head_bytes + (first_row + i) * ITEM
         level = read(lse + place, _ZERO) if is_lane else _INFINITE
         write(_INFINITE if level == -_INFINITE else level, panel.lse + j * ITEM)
-        write(read(delta + place, _ZERO) if is_lane else _ZERO, panel.delta + j * ITEM)
+        write(read(delta + place, _ZERO) if is_lane and level != -_INFINITE else _ZERO, panel.delta + j * ITEM)
+        if level == -_INFINITE:
+            _clear_lane(panel.q_rows, panel.queries, panel.depth, j)
+            _clear_lane(panel.dout_rows, panel.douts, panel.value_depth, j)
         r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
 
 
@@ -277,6 +289,8 @@ def differentiate(
                     n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
                     k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
                     k, v = readable(k_rows, keys, width, COPIED), readable(v_rows, values, value_width, COPIED)
+                    clear_hidden(k[0], k[1], width, hidden_at + key if hidden_at != 0 else 0, n_here)
+                    clear_hidden(v[0], v[1], value_width, hidden_at + key if hidden_at != 0 else 0, n_here)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
                     dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM
                     for n in range(n_panels):

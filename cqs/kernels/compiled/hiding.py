@@ -14,9 +14,20 @@ from .number import ITEM, as_real
 from .reading import ROW, read, write
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, compiled, load, pointer, spread, store, where_less
 
-__all__ = ["Flags", "Keys", "are_hidden", "hidden_where", "hide", "seen_by_lanes", "seen_part", "seen_where"]
+__all__ = [
+    "Flags",
+    "Keys",
+    "are_hidden",
+    "clear_hidden",
+    "hidden_where",
+    "hide",
+    "is_any_hidden",
+    "seen_by_lanes",
+    "seen_part",
+    "seen_where",
+]
 
-_NOTHING = as_real(-np.inf)
+_ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _BOUND, _START = 4, 8  # bytes of a bound, and of a number in `starts`
 
 
@@ -70,6 +81,24 @@ def are_hidden(flags, n_keys):
     while flags != 0 and n < n_keys and read(flags + n, np.uint8(0)):
         n += 1
     return n == n_keys
+
+
+@compiled(boolean(int64, int64))
+def is_any_hidden(flags, n_keys):
+    """Return whether one of these keys is hidden from all rows; see `are_hidden`."""
+    n = 0
+    while flags != 0 and n < n_keys and not read(flags + n, np.uint8(0)):
+        n += 1
+    return flags != 0 and n < n_keys
+
+
+@compiled(void(int64, int64, int64, int64, int64))
+def clear_hidden(rows, row_bytes, width, flags, n_keys):
+    """Set copies of keys or values to 0 if they are hidden from all rows. A missing value may be NaN."""
+    for i in range(n_keys if flags != 0 else 0):
+        if read(flags + i, np.uint8(0)):
+            for e in range(0, width * ITEM, VECTOR_BYTES):
+                store(spread(_ZERO), rows + i * row_bytes + e)
 
 
 @compiled(void(int64, int64, int64, int64))

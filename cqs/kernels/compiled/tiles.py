@@ -8,7 +8,17 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .dots import are_few, score_few
 from .functions import LIFT, lifted_exp2
-from .hiding import Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_part, seen_where
+from .hiding import (
+    Keys,
+    are_hidden,
+    clear_hidden,
+    hidden_where,
+    hide,
+    is_any_hidden,
+    seen_by_lanes,
+    seen_part,
+    seen_where,
+)
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
 from .prefetching import span_of
@@ -199,9 +209,12 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     k_rows, v_rows = _tile_at(chunks, batch, head, runs, p, key, most_keys)
     n, kind, hidden = k_rows.n, runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags)
     next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
-    if hidden == 0 or not are_hidden(hidden + key, n):
+    hidden_here = hidden + key if hidden != 0 else 0
+    if not are_hidden(hidden_here, n):
         k = readable(k_rows, room.keys, block.depth, _access(block, k_rows))
-        v = readable(v_rows, room.values, block.width, _access(block, v_rows))
+        access = COPIED if is_any_hidden(hidden_here, n) else _access(block, v_rows)
+        v = readable(v_rows, room.values, block.width, access)
+        clear_hidden(v[0], v[1], block.width, hidden_here, n)
         round_small_to_zero()
         keys = Keys(*k, *v, key, n, kind, seen_where(kind, runs[p, 4], flags), runs[p, 5], hidden)
         k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
