@@ -179,3 +179,19 @@ def test_batch_entries_with_padding_are_combined_with_blocks() -> None:
     q, k, v = rng.standard_normal((3, 2, 2, 130, 8), dtype=np.float32)
     mask = Blocks(rng.random((2, 1, 5, 5)) < 0.5, 30) & KeyLengths([100, 17]) & Causal([0, 5])
     assert_exact(cqs.attention(q, k, v, mask=mask), q, k, v, mask=mask)
+
+
+@pytest.mark.parametrize("kernel", ON_NUMPY)
+@pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.parametrize("lead", [(), (2,)])
+def test_small_blocks_that_alternate_often_are_evaluated(lead: tuple[int, ...], workers: int, kernel: str) -> None:
+    rng, n = np.random.default_rng(0), 400
+    q, k, v, dout = rng.standard_normal((4, 2, n, 8), dtype=np.float32)
+    layout = rng.random((*lead, n // 2, n)) < 0.5
+    ragged, band = Blocks(layout, (2, 1)), Blocks(np.tri(n, dtype=bool), 1)
+    assert (ragged.has_edges, band.has_edges) == (False, True)
+    for mask, array in ((ragged, layout.repeat(2, -2)), (~ragged & band, np.tril(~layout.repeat(2, -2)))):
+        out, lse = cqs.attention(q, k, v, mask=mask, workers=workers, kernel=kernel, return_lse=True)
+        assert_exact(out, q, k, v, mask=array, lse=lse)
+        gradients = cqs.attention_backward(dout, q, k, v, out, lse, mask=mask, workers=workers)
+        assert_exact_gradients(gradients, dout, q, k, v, mask=array)

@@ -126,4 +126,4 @@ def _is_common(mask: Mask) -> bool:
     """Whether a mask consists of block-sparse masks alone."""
     if isinstance(mask, And | Or):
         return _is_common(mask.left) and _is_common(mask.right)
-    return _is_common(mask.mask) if isinstance(mask, Not) else isinstance(mask, Blocks)
+    return _is_common(mask.mask) if isinstance(mask, Not) else isinstance(mask, Blocks) and mask.has_edges

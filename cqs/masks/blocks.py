@@ -17,6 +17,8 @@ from cqs.types import Booleans, Integers
 __all__ = ["Blocks"]
 
 _LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
+_KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
+_FEW_TURNS = 32  # edges of a row that never take long
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -35,8 +37,8 @@ class Blocks(Mask):
 
     Notes
     -----
-    All answers are looked up in the layout, and no pair is evaluated. Rows are computed in the blocks of the layout, so
-    the time is proportional to the visible pairs if blocks have at least 64 queries.
+    All answers are looked up in the layout. Rows are computed in the blocks of the layout, so the time is proportional
+    to the visible pairs if blocks have at least 64 queries. Small blocks that alternate often take as long as an array.
 
     Examples
     --------
@@ -50,6 +52,7 @@ class Blocks(Mask):
     layout: Booleans
     size: int | tuple[int, int]  # a pair after initialisation
     _turns: npt.NDArray[np.int32] = field(init=False, repr=False)  # see `_turns_of`
+    _is_ragged: bool = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         remedy = "compare numbers to make it, as in `top_blocks > 0`"
@@ -62,6 +65,9 @@ class Blocks(Mask):
         object.__setattr__(self, "layout", layout)
         object.__setattr__(self, "size", _pair(self.size))
         object.__setattr__(self, "_turns", _turns_of(layout))
+        per_row = np.count_nonzero(self._turns) / max(prod(layout.shape[:-1]), 1)
+        most = layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN
+        object.__setattr__(self, "_is_ragged", bool(per_row > max(most, _FEW_TURNS)))
 
     @property
     def arrays(self) -> tuple[Booleans, ...]:
@@ -75,8 +81,13 @@ class Blocks(Mask):
 
     @property
     def query_step(self) -> int:
-        """Number of queries of a block."""
-        return self._sizes[0]
+        """Number of queries of a block; 0 if the mask is evaluated."""
+        return 0 if self._is_ragged else self._sizes[0]
+
+    @property
+    def has_edges(self) -> bool:
+        """False if small blocks alternate so often that evaluating all pairs takes less time."""
+        return not self._is_ragged
 
     @property
     def _sizes(self) -> tuple[int, int]:
