@@ -13,9 +13,10 @@ from cqs.backend.arrays import is_of_jax
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.checks import broadcasts, true_or_false
 from cqs.errors import BackendError, CQSError, OptionError, ShapeError, refuse_unknown
-from cqs.masks import And, Causal, Dense, Mask, Not, Or
+from cqs.masks import And, Causal, Dense, Mask, Not, Or, Predicate
 from cqs.masks.arbitrary import is_traced
 from cqs.masks.conversion import as_mask
+from cqs.masks.samples import sample_of
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
@@ -55,7 +56,9 @@ def attention(
         is traced.
     mask : Mask, or array of bool that broadcasts to `(*B, H, T, S)`
         Which keys each query sees. An array may be traced, and combined with other masks, as in
-        `SlidingWindow(512) & array`, or with `is_causal`. Other masks are fixed when the function is traced.
+        `SlidingWindow(512) & array`, or with `is_causal`. Other masks are fixed when the function is traced, but a
+        `Predicate` is called when it runs. Its answers must not change in between, as by the variable of a loop; some
+        are compared, and a difference raises an error.
     bias : array that broadcasts to `(*B, H, T, S)`, `ALiBi` or `Relative`
         Numbers added to the scores. An array, or the table of a `Relative`, is differentiable, and its gradient has its
         shape.
@@ -111,10 +114,12 @@ def attention(
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
     joined = _joined(options, {name: _stand_in(x) for name, x in arrays.items()})
-    cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
+    with jax.ensure_compile_time_eval():  # a `Predicate` may call functions of JAX
+        cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
+        options["samples"] = _samples(rule, problem)
+        fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem)
     # copy NumPy arrays, so that later changes do not affect the traced function
     arrays = {name: x if is_of_jax(x) else jax.numpy.array(x) for name, x in arrays.items()}
-    fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem)
     try:
         hash(fixed)
     except TypeError:  # an option is not hashable, such as a mask that contains an array
@@ -161,6 +166,16 @@ def _with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
     if isinstance(rule, _Combined):
         return rule.kind(*(_with_arrays(part, arrays) for part in rule.parts))
     return rule
+
+
+def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
+    """Return a sample of the answers of each `Predicate` in what `_without_arrays` made of a mask."""
+    if isinstance(rule, Predicate):
+        sizes = problem.n_heads, problem.n_queries, problem.n_keys
+        return (sample_of(rule.bind(problem.batch, *sizes), (*problem.batch, sizes[0]), *sizes[1:]),)
+    parts = [getattr(rule, field.name) for field in fields(rule)] if isinstance(rule, And | Or | Not) else ()
+    parts = rule.parts if isinstance(rule, _Combined) else parts
+    return tuple(sample for part in parts for sample in _samples(part, problem))
 
 
 def _varying_alike(arrays: Any) -> Any:
@@ -231,11 +246,19 @@ def _new_differentiable(
     import jax
 
     options = dict(named)
+    samples = options.pop("samples")
     wide = jax.numpy.dtype(problem.accumulator_dtype)
     n_axes = len(problem.out_shape)
     method = "sequential" if is_mapped_in_turn else "expand_dims"
-    narrow, wide_output = (partial(f, options, n_axes) for f in (_output, _wide_output))
-    gradients_of = cache(partial(partial, _gradients, options, n_axes))  # JAX compiles again for every new function
+
+    def checked(function: Callable[..., Any], *operands: Any) -> Any:
+        if _samples(options["mask"], problem) != samples:
+            rule, got = "not change after it is traced", "a function that now has other results"
+            raise OptionError.of("mask", rule, got, "keep a variable that it uses as a default value, `width=width`")
+        return function(options, n_axes, *operands)
+
+    narrow, wide_output = (partial(checked, f) for f in (_output, _wide_output))
+    gradients_of = cache(partial(partial, checked, _gradients))  # JAX compiles again for every new function
     out_type, lse_type = (jax.ShapeDtypeStruct(shape, wide) for shape in (problem.out_shape, problem.lse_shape))
 
     def called(function: Callable[..., Any], result_types: Any, *arrays: Any) -> Any:

@@ -380,3 +380,20 @@ def test_arrays_are_refused_when_it_is_traced(arrays: Arrays) -> None:
         attend(q, k, v, mask=mask.astype(int))
     stopped = jax.grad(lambda b: attend(q, k, v, bias=jax.lax.stop_gradient(b)).sum())(bias)
     assert not stopped.any()
+
+
+def test_a_predicate_must_not_change_after_it_is_traced(arrays: Arrays) -> None:
+    k, v, is_near = arrays["k"], arrays["v"], lambda width: abs(np.arange(T)[:, None] - np.arange(S)) < width
+
+    def layers(q: Any, keeps_width: bool) -> Any:
+        total = 0
+        for width in (2, 9):
+            late = lambda b, h, i, j: jnp.abs(i - j) < width  # noqa: B023, E731
+            kept = lambda b, h, i, j, width=width: jnp.abs(i - j) < width  # noqa: E731
+            total += cqs.jax.attention(q, k, v, mask=Predicate(kept if keeps_width else late) & arrays["mask"][:1, :1])
+        return total
+
+    expected = sum(cqs.attention(arrays["q"], k, v, mask=is_near(n) & arrays["mask"][:1, :1]) for n in (2, 9))
+    np.testing.assert_allclose(jax.jit(partial(layers, keeps_width=True))(arrays["q"]), expected, atol=1e-5)
+    with pytest.raises(Exception, match=r"`mask` must not change after it is traced.*`width=width`"):
+        jax.jit(partial(layers, keeps_width=False))(arrays["q"]).block_until_ready()

@@ -4,8 +4,6 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Never
 
-import numpy as np
-
 import cqs.api
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backward import attention_backward, sink_logits_backward
@@ -13,14 +11,13 @@ from cqs.caller_functions import some_tokens
 from cqs.errors import BackendError
 from cqs.lse_rounding import is_coarse, rounding_errors
 from cqs.masks import Mask, is_json
+from cqs.masks.samples import sample_of, some_heads
 from cqs.problem import AttentionProblem
 from cqs.score_mod import leaves_of, made_up
 from cqs.scores import Relative, Scores
 from cqs.types import Array
 
 __all__ = ["Changing", "answers_of_some", "backward", "forward", "refuse_derivative", "rest_of"]
-
-_MOST_HEADS = 8  # whose masks are compared
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,27 +108,21 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
 
 def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> dict[str, str]:
     """Return hashes of what the functions in a mask and a `score_mod` answer for some pairs of up to 8 heads."""
-    hashers = {"mask": sha256()} if isinstance(mask, Mask) and not (mask.has_edges or is_json(mask)) else {}
-    if score_mod is not None:
-        hashers["score_mod"] = sha256()
-    if not hashers:
+    has_functions = isinstance(mask, Mask) and not (mask.has_edges or is_json(mask))
+    if not has_functions and score_mod is None:
         return {}
     problem = AttentionProblem.of(q, k, v, mask=mask)
-    scores = Scores(score_mod=score_mod, heads=(*problem.batch, problem.n_heads))
-    queries, keys = some_tokens(problem.n_queries)[:, None], some_tokens(problem.n_keys)
-    if not queries.size or not keys.size:  # the functions were not tried, and are not called
-        return {}
-    heads = list(np.ndindex(*scores.heads))
+    heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
+    answers = {"mask": sample_of(problem.mask, heads, T, S)} if has_functions else {}
+    if score_mod is None or not T or not S:  # without pairs, the function was not tried, and is not called
+        return answers
+    scores, hasher = Scores(score_mod=score_mod, heads=heads), sha256()
     with plain_arithmetic():  # the same in both passes
-        for head in heads[:: -(-len(heads) // _MOST_HEADS) or 1]:
-            if "mask" in hashers:
-                hashers["mask"].update(problem.mask.at(head).visible(queries, keys).tobytes())
-            if "score_mod" in hashers:
-                changes: Any = scores.at(head).score_mod
-                hashers["score_mod"].update(
-                    changes(*made_up(q, problem, queries, keys)).double().cpu().numpy().tobytes()
-                )
-    return {name: hasher.hexdigest() for name, hasher in hashers.items()}
+        for head in some_heads(heads):
+            changes: Any = scores.at(head).score_mod
+            new = changes(*made_up(q, problem, some_tokens(T)[:, None], some_tokens(S)))
+            hasher.update(new.double().cpu().numpy().tobytes())
+    return answers | {"score_mod": hasher.hexdigest()}
 
 
 def refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
