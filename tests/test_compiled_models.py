@@ -146,6 +146,31 @@ def test_what_records_operators_records_attention() -> None:
         assert torch.equal(recorded(other), attend(other))
 
 
+@pytest.mark.filterwarnings("ignore")  # of `torch.jit`, and of its tracer
+def test_a_result_is_never_stored_in_a_graph() -> None:
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    for trace in (torch.jit.trace, lambda function, x: make_fx(function)(x)):
+        with pytest.raises(BackendError, match=r"`q` must not be traced.*cqs.autograd.attention"):
+            trace(lambda x: x + cqs.attention(x, x, x), numbers(2, 30, 8).detach())
+
+
+@pytest.mark.parametrize("transform", ["grad", "vmap"])
+def test_transforms_of_functions_are_refused(transform: str) -> None:
+    with pytest.raises(BackendError, match=r"`torch.func`.*`torch.autograd.grad`"):
+        getattr(torch.func, transform)(lambda x: cqs.autograd.attention(x, x, x).sum())(numbers(3, 2, 30, 8))
+
+
+def test_autograd_notices_that_an_output_was_overwritten() -> None:
+    weights, out = numbers(2, 30, 8), torch.ones(2, 30, 8)
+    loss = (weights * out).sum()
+    cqs.attention(*torch.ones(3, 2, 30, 8), out=out)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
+    with torch.inference_mode():  # such tensors have no version
+        cqs.attention(*torch.ones(3, 2, 30, 8), out=torch.ones(2, 30, 8))
+
+
 def test_errors_are_those_of_attention() -> None:
     x = numbers(2, 30, 8)
     compiled = torch.compile(lambda x: cqs.autograd.attention(x, x, x, workers=0), fullgraph=True, backend="eager")

@@ -9,7 +9,7 @@ from typing import Any, Literal, Never, Unpack, cast, overload
 from cqs.autograd.passes import Changing, rest_of
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import untraced
+from cqs.backend.graphs import is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
@@ -127,6 +127,9 @@ def attention(
         if getattr(x, "requires_grad", False):
             remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
             raise OptionError.of(name, "be a number, which has no gradient", "a tensor that requires one", remedy)
+    if is_transformed_by_torch():
+        rule, remedy = "not be an argument of a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
+        raise BackendError.of("q", rule, "a call inside one, such as `grad` or `vmap`", remedy)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     from cqs.autograd.function import Attention  # needs PyTorch
 

@@ -1,6 +1,7 @@
 """Viewing torch tensors as CuPy or NumPy arrays and back, and JAX arrays as NumPy arrays, without copying."""
 
 from collections.abc import Callable
+from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
@@ -9,6 +10,7 @@ from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
 from cqs.backend.arrays import is_negative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
+from cqs.backend.graphs import is_traced_by_torch
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
@@ -39,11 +41,15 @@ def borrowed(
     ------
     BackendError
         If an argument belongs to another library or device than the first, is a JAX array that is traced or not in main
-        memory, or if CuPy is missing.
+        memory, if PyTorch traces the call, or if CuPy is missing.
     """
     first, arguments = next(iter(arguments.values())), {**arguments, "out": out}
     if is_jax_array(first):
         return _borrowed_from_jax(arguments)
+    if is_torch_array(first) and is_traced_by_torch():
+        rule = "not be traced by PyTorch, whose graph would hold the result as a constant"
+        remedy = "call `cqs.autograd.attention`, without dropout, an `engine` or functions"
+        raise BackendError.of(next(iter(arguments)), rule, "a tensor in a trace", remedy)
     if by_cupy and _is_cuda_tensor(first):
         view, back = _cuda_tensor_as_cupy, cupy_as_tensor
     elif by_numpy and _is_cpu_tensor(first) and all(map(_has_type_of_numpy, arguments.values())):
@@ -55,6 +61,8 @@ def borrowed(
 
     def hand_out(array: Array) -> Array:
         converted = back(array) if _is_plain(array) else array  # also makes torch's stream wait for CuPy's
+        if array is views[-1] and is_torch_array(out):  # so that autograd refuses it if it was saved before
+            import_module("torch").autograd.graph.increment_version(out)
         return out if array is views[-1] else converted
 
     return views, hand_out

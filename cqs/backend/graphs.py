@@ -1,11 +1,11 @@
-"""Functions that `torch.compile` calls, instead of tracing them."""
+"""Noticing that PyTorch traces a call, and functions that `torch.compile` calls instead of tracing them."""
 
 import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-__all__ = ["untraced"]
+__all__ = ["is_traced_by_torch", "is_transformed_by_torch", "untraced"]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _torch: Any = None  # PyTorch, if a call has found it
@@ -31,6 +31,21 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
         return compiler.disable(function)(*args, **kwargs) if is_compiling else function(*args, **kwargs)
 
     return cast(Function, call)
+
+
+def is_traced_by_torch() -> bool:
+    """Whether PyTorch is making a graph of its operators, which would hold the results of other code as constants.
+
+    `torch.jit.trace`, `make_fx` and `torch.export` do that.
+    """
+    torch, tracing = _torch or _find(), sys.modules.get("torch.fx.experimental.proxy_tensor")
+    get_mode = getattr(tracing, "get_proxy_mode", lambda: None)  # missing in old versions
+    return torch is not None and (torch.jit.is_tracing() or get_mode() is not None)
+
+
+def is_transformed_by_torch() -> bool:
+    """Whether this runs inside `torch.vmap`, `torch.func.grad` or the like. PyTorch must have been imported."""
+    return bool(getattr((_torch or _find())._C, "_are_functorch_transforms_active", bool)())
 
 
 def _find() -> Any:
