@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from cqs import huggingface
-from cqs.huggingface.masks import mask_of
+from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
 
 torch = pytest.importorskip("torch")
@@ -123,3 +123,38 @@ def test_learned_queries_are_for_all_entries() -> None:
         model.set_attn_implementation("cqs")
         found = model(query_embeds=given[0], encoder_hidden_states=given[1])[0]
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=1e-5)
+
+
+EDITS = {
+    "index of an index": lambda mask: mask[0, 0][2:, 1:2].fill_(-9),
+    "slice": lambda mask: mask[:, :, 2:, 1:2].fill_(-9),
+    "slice of a slice": lambda mask: mask[..., 2:, :][..., 1:2].__setitem__(..., -9),
+    "transposed": lambda mask: mask.mT[..., 1, 2:].fill_(-9),
+    "data": lambda mask: mask.data[..., 2:, 1].fill_(-9),
+    "NumPy": lambda mask: mask.numpy()[..., 2:, 1].fill(-9),
+    "one of several": lambda mask: mask.unbind(-1)[1][..., 2:].fill_(-9),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_changes_through_views_reach_the_mask_and_its_slices(edit: str) -> None:
+    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    earlier, expected = mask[..., :4], mask + 0
+    assert (carried(mask, 4, 5), carried(earlier, 4, 4)) == (Causal(), Causal())
+    EDITS[edit](mask)
+    expected[..., 2:, 1] = -9
+    assert torch.equal(carried(mask, 4, 5), expected)
+    assert torch.equal(carried(earlier, 4, 4), expected[..., :4])
+
+
+@pytest.mark.filterwarnings("ignore")  # the tracer warns of every condition in a model
+def test_a_traced_or_exported_model_computes_other_texts_and_padding() -> None:
+    huggingface.register()
+    config = transformers.DistilBertConfig(vocab_size=50, dim=16, hidden_dim=16, n_layers=1, n_heads=2)
+    model = transformers.AutoModel.from_config(config, attn_implementation="cqs").eval().requires_grad_(False)
+    (text, other), counts = torch.randint(50, (2, 2, 12)), torch.ones(2, 12, dtype=torch.long)
+    traced = torch.jit.trace(lambda *given: model(*given)[0], (text, counts))
+    exported = torch.export.export(model, (text, counts), strict=False).module()
+    counts[1, 5:] = 0
+    for found in (traced(other, counts), exported(other, counts)[0]):
+        torch.testing.assert_close(found, model(other, counts)[0])

@@ -7,6 +7,8 @@ from typing import Any, cast
 
 import numpy as np
 
+from cqs.backend.arrays import is_tensor
+from cqs.backend.graphs import is_traced_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.types import Array, Integers
@@ -14,6 +16,7 @@ from cqs.types import Array, Integers
 __all__ = ["carried", "mask_of"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
+_UNSKIPPED = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
 
 
 def mask_of(
@@ -29,6 +32,10 @@ def mask_of(
     Its attribute holds the actual mask: a rule if one is known, otherwise the boolean tensor that PyTorch would get.
     The arguments are those that `transformers` passes to `sdpa_mask`.
     """
+    if is_traced_by_torch():  # a graph needs operations on tensors
+        sizes = {"q_length": q_length, "kv_length": kv_length, "q_offset": q_offset, "kv_offset": kv_offset}
+        numbers: Array = import_module("transformers.masking_utils").eager_mask(**arguments | _UNSKIPPED | sizes)
+        return numbers
     queries = range(int(q_offset), int(q_offset) + q_length)
     return _carrier(queries, range(int(kv_offset), int(kv_offset) + kv_length), **arguments)
 
@@ -52,7 +59,7 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
     def numbers() -> Array:
         return _transformers_mask("eager_mask", queries, keys, **arguments)
 
-    carrier.cqs_part, carrier.cqs_numbers = part, numbers
+    carrier.cqs_part, carrier.cqs_new = part, numbers
     return carrier
 
 
@@ -60,18 +67,20 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
 def _carriers() -> Any:
     """Return the tensor type of `_carrier`, created on first use."""
     import torch
-    from torch.utils._pytree import tree_map_only
+    from torch.utils._pytree import tree_leaves, tree_map_only
 
     class MaskCarrier(torch.Tensor):
         """Tensor without data that holds a mask, as do its slices along queries and keys.
 
         It says that it is on the model's device, where checkpoints then keep the state of random numbers, and stays as
-        it is when it is moved or detached. Any other function gets its numbers, and one that changes them in place
-        leaves it with the changed ones.
+        it is when it is moved or detached. Any other function gets its numbers. If it changes them, or returns a view
+        by which they may be changed, they are kept and replace the mask, also for the tensor that this is a slice of.
         """
 
         cqs_part: Callable[[slice, slice], Any]
-        cqs_numbers: Callable[[], Any]
+        cqs_new: Callable[[], Any]
+        cqs_whole: tuple[Any, tuple[slice, ...]] | None = None  # the tensor that this is a slice of, and the index
+        cqs_kept: Any = None
 
         @classmethod
         def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -82,13 +91,33 @@ def _carriers() -> Any:
                     return result
             is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
             if is_in_place and args and isinstance(args[0], cls):
-                args[0]._hold(args[0].cqs_numbers())
-            args, kwargs = tree_map_only(cls, lambda mask: mask.cqs_numbers(), (args, kwargs or {}))
-            return function(*args, **kwargs)
+                args[0].cqs_keep()
+            masks = {id(x): x for x in tree_leaves((args, kwargs)) if isinstance(x, cls)}
+            numbers = {n: mask.cqs_numbers() for n, mask in masks.items()}
+            given, named = tree_map_only(cls, lambda mask: numbers[id(mask)], (args, kwargs or {}))
+            result = function(*given, **named)
+            for n, mask in masks.items():
+                if mask.cqs_shared() is None and any(_is_view(x, numbers[n]) for x in tree_leaves(result)):
+                    mask.cqs_keep()
+                    return cls.__torch_function__(function, types, args, kwargs)
+            return result
 
-        def _hold(self, numbers: Any) -> None:
-            self.cqs_mask, self.cqs_numbers = numbers, lambda: numbers
-            self.cqs_part = lambda rows, columns: numbers[..., rows, columns]
+        def cqs_numbers(self) -> Any:
+            shared = self.cqs_shared()
+            return self.cqs_new() if shared is None else shared
+
+        def cqs_shared(self) -> Any:
+            if self.cqs_whole is None:
+                return self.cqs_kept
+            whole, index = self.cqs_whole
+            shared = whole.cqs_shared()
+            return None if shared is None else shared[index]
+
+        def cqs_keep(self) -> None:
+            if self.cqs_whole is None:
+                self.cqs_kept = self.cqs_numbers()
+            else:
+                self.cqs_whole[0].cqs_keep()
 
         @property
         def device(self) -> Any:  # type: ignore[override]
@@ -105,9 +134,18 @@ def _carriers() -> Any:
             cuts = _slices(index, self.ndim)
             if cuts is None or any(range(n)[cut] != range(n) for n, cut in zip(self.shape[:2], cuts, strict=False)):
                 return super().__getitem__(index)
-            return self.cqs_part(*cuts[2:])
+            part = self.cqs_part(*cuts[2:])
+            part.cqs_whole = self, cuts
+            return part
 
     return MaskCarrier
+
+
+def _is_view(result: Any, numbers: Array) -> bool:
+    """Whether a result may share memory with a tensor."""
+    if isinstance(result, np.ndarray):
+        return result.base is not None
+    return is_tensor(result) and not result.is_sparse and result.untyped_storage() is numbers.untyped_storage()
 
 
 def _slices(index: Any, n_axes: int) -> tuple[slice, ...] | None:
@@ -143,9 +181,8 @@ def _mask(
 
 def _transformers_mask(name: str, queries: range, keys: range, **arguments: Any) -> Array:
     """Return the mask that a function of `transformers` makes for some tokens, even if attention could do without."""
-    arguments |= {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
     sizes = {"q_length": len(queries), "kv_length": len(keys), "q_offset": queries.start, "kv_offset": keys.start}
-    mask: Array = getattr(import_module("transformers.masking_utils"), name)(**arguments | sizes)
+    mask: Array = getattr(import_module("transformers.masking_utils"), name)(**arguments | _UNSKIPPED | sizes)
     return mask
 
 
@@ -156,7 +193,8 @@ def carried(mask: Array | None, n_queries: int, n_keys: int) -> Mask | Array | N
     """
     if not isinstance(mask, _carriers()):
         return mask
-    content: Mask | Array = mask.cqs_mask if tuple(mask.shape[-2:]) == (n_queries, n_keys) else mask.cqs_numbers()
+    is_as_made = mask.cqs_shared() is None and tuple(mask.shape[-2:]) == (n_queries, n_keys)
+    content: Mask | Array = mask.cqs_mask if is_as_made else mask.cqs_numbers()
     return content
 
 
