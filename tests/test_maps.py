@@ -288,3 +288,18 @@ def test_nan_in_padding_stays_there(bins: dict[str, int]) -> None:
     n = found.shape[-2] * 9 // 10
     np.testing.assert_allclose(found[:, :n], expected[:, :n], atol=1e-15)
     assert np.isnan(found[:, n:]).any(axis=-1).all()
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.parametrize("n_tokens", [20, 200])  # all 12 heads share a call, or 6 at a time
+def test_short_heads_that_share_calls_keep_their_own_keys_and_masks(n_tokens: int, workers: int) -> None:
+    q, k = (np.stack([x, x[::-1] * 2]) for x in inputs(12, 3, n_tokens, n_tokens))
+    q[1, 5, 7] = np.nan
+    lengths, bias = np.array([n_tokens, 9]), np.cos(np.arange(2 * n_tokens)).reshape(2, 1, 1, -1)
+    found = cqs.attention_map(q, k, rows=5, columns=4, mask=KeyLengths(lengths), bias=bias, workers=workers)
+    weights = weights_of(q, k, visible=np.arange(n_tokens) < lengths[:, None, None, None], bias=bias)
+    is_whole = np.ones(found.shape, bool)
+    is_whole[1, 5, 7 * 5 // n_tokens] = False
+    expected = binned(weights, Bins.of("rows", 5, n_tokens), Bins.of("columns", 4, n_tokens))
+    np.testing.assert_allclose(found[is_whole], expected[is_whole], atol=1e-14)
+    assert np.isnan(found[~is_whole]).any()

@@ -49,10 +49,10 @@ def attention_maps(
 
     Notes
     -----
-    A map of a long text takes a few times as long as the compiled attention of its layer. Each head of each text is a
-    call of array code, so many short texts take far longer. The `memory` of `register` does not limit it. Maps show
-    weights before dropout, and have no gradients. The weights of padding that sees nothing are 0. Layers of a copy of
-    the model are not recorded. Those that gradient checkpointing runs again are recorded again.
+    A map takes several times as long as the compiled attention of its layer, since array code computes it. The `memory`
+    of `register` does not limit it. Maps show weights before dropout, and have no gradients. The weights of padding
+    that sees nothing are 0. Layers of a copy of the model are not recorded. Those that gradient checkpointing runs
+    again are recorded again.
 
     Examples
     --------

@@ -44,7 +44,7 @@ class Blocks:
         """Return `a @ b`; for NumPy, in the buffer with this name."""
         if not self._is_numpy:
             return a @ b
-        return np.matmul(a, b, out=self._space.buffer(name, (a.shape[0], b.shape[1]), a.dtype))
+        return np.matmul(a, b, out=self._space.buffer(name, (*a.shape[:-1], b.shape[-1]), a.dtype))
 
     def weighted(self, name: str, weights: Array, values: Array, visible: Callable[[], Booleans]) -> Array:
         """Return `weighted_sum`; for NumPy, in the buffer with this name if all values are finite."""
@@ -57,13 +57,13 @@ class Blocks:
 
         Returns a view if possible. Otherwise, NumPy arrays are written to the buffer with this name.
         """
-        parts = [arrays[n][part.start : part.stop, :] for n, part in places]
+        parts = [arrays[n][..., part.start : part.stop, :] for n, part in places]
         if len(parts) == 1:
             return self._xp.astype(parts[0], dtype, copy=False)
         if not self._is_numpy:
-            return self._xp.concat([self._xp.astype(part, dtype, copy=False) for part in parts], axis=0)
-        shape = sum(len(part) for part in parts), parts[0].shape[1]
-        return np.concatenate(parts, axis=0, out=self._space.buffer(name, shape, np.dtype(dtype)))
+            return self._xp.concat([self._xp.astype(part, dtype, copy=False) for part in parts], axis=-2)
+        shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
+        return np.concatenate(parts, axis=-2, out=self._space.buffer(name, shape, np.dtype(dtype)))
 
     def weights(
         self, scores: Array, lse: Array, region: Region, rows: range, pieces: Sequence[range]

@@ -1,4 +1,4 @@
-"""Sums of attention weights over bins of queries and keys, for one head, block by block, for any array-API library."""
+"""Sums of attention weights over bins of queries and keys, block by block, for any array-API library."""
 
 from collections.abc import Sequence
 
@@ -40,35 +40,35 @@ def sum_weights(
 
     Parameters
     ----------
-    q, lse : array, `(t, D)` and `(t,)`
-        Queries, and their log-sum-exps over all keys that they see.
-    keys : sequence of array, `(s, D)`
+    q, lse : array, `(*, t, D)` and `(*, t)`
+        Queries, and their log-sum-exps over all keys that they see. Leading axes are heads with the same `region`.
+    keys : sequence of array, `(*, s, D)`
         Keys, side by side.
     bins : two of int64, `(t,)` and `(s,)`
         Row of `sums` for each query, and column for each key.
-    sums : float64, `(r, c)`
+    sums : float64, `(*, r, c)`
         Accumulator, which is changed in place.
     scale, region, dtype, block_bytes, space
         See `cqs.backward.differentiate`. O(t s D) operations.
-    rest : array, `(t, 1)`, optional
+    rest : array, `(*, t, 1)`, optional
         Rounding errors of the log-sum-exps.
     """
     xp = namespace_of(q=q)
     for_q, for_scores = split_scale(scale)
     of_rows, most = unseeing(xp, lse), blockwise_block(block_bytes)
     arrays = Blocks(xp, space or Workspace())
-    for block in even_cuts(q.shape[0], most[0]):
+    for block in even_cuts(q.shape[-2], most[0]):
         raise_if_stopped()
         window = slice(block.start, block.stop)
-        scaled, block_lse = xp.astype(q[window, :], dtype, copy=False) * for_q, of_rows[window, None]
+        scaled, block_lse = xp.astype(q[..., window, :], dtype, copy=False) * for_q, of_rows[..., window, None]
         for pieces in column_blocks(region, block, most[1]):
-            k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[0] for x in keys]), dtype)
-            scores = arrays.product("scores", scaled, k.T)
+            k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[-2] for x in keys]), dtype)
+            scores = arrays.product("scores", scaled, k.mT)
             if for_scores != 1:
                 scores *= for_scores
             weights, _ = arrays.weights(scores, block_lse, region, block, pieces)
             if rest is not None:
-                weights *= xp.exp(-rest[window, :])
+                weights *= xp.exp(-rest[..., window, :])
             columns = np.concatenate([bins[1][piece.start : piece.stop] for piece in pieces])
             _add(xp, weights, bins[0][window], columns, sums)
 
@@ -83,10 +83,10 @@ def _add(xp: Namespace, weights: Array, rows: Integers, columns: Integers, sums:
     if by_row is not None and len(row_bins) * len(columns) <= len(column_bins) * len(rows):
         weights, by_row = _summed(xp, by_row, weights), None
     if by_column is not None:
-        weights = _summed(xp, by_column, weights.T).T
+        weights = _summed(xp, by_column, weights.mT).mT
     if by_row is not None:
         weights = _summed(xp, by_row, weights)
-    sums[block_index(row_bins, column_bins)] += np.asarray(on_host(weights), np.float64)
+    sums[(..., *block_index(row_bins, column_bins))] += np.asarray(on_host(weights), np.float64)
 
 
 def _summed(xp: Namespace, members: Array, x: Array) -> Array:

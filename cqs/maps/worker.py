@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain
+from math import prod
 
 import numpy as np
 
@@ -15,11 +16,14 @@ from cqs.maps.bins import Bins
 from cqs.maps.kernel import Sums, sum_weights
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, Task
+from cqs.schedule.task import even_cuts
 from cqs.scores import Scores
 from cqs.sources import Input
 from cqs.types import Array, Integers
 
 __all__ = ["MapResult", "MapWorker"]
+
+_MOST_TOGETHER = 1 << 18  # scores, queries or keys of heads that share a call, in numbers
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -119,17 +123,31 @@ class MapWorker:
         )
         dtype, shared = dtype_of(namespace_of(q=q), p.accumulator_dtype), p.n_heads // p.n_kv_heads
 
-        def work(item: tuple[tuple[int, ...], int], space: Workspace) -> None:
-            b, h = item
+        def work(item: tuple[tuple[int, ...], range], space: Workspace) -> None:
+            b, heads = item
+            index = (*b, heads.start if len(heads) == 1 else slice(heads.start, heads.stop), ...)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
-                    q[(*b, h, ...)], lse[(*b, h, ..., 0)], [x[(*b, h // shared, ...)] for x in keys],
-                    (of_tokens[0], of_tokens[1]), sums[(*b, h)], scale=p.scale, region=region.at((*b, h)), dtype=dtype,
-                    block_bytes=self.grain.block_bytes, space=space, rest=None if rest is None else rest[(*b, h, ...)],
+                    q[index], lse[index][..., 0], [_keys_of(x[(*b, ...)], heads, shared) for x in keys],
+                    (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=region.at((*b, heads.start)),
+                    dtype=dtype, block_bytes=self.grain.block_bytes, space=space,
+                    rest=None if rest is None else rest[index],
                 )  # fmt: skip
 
+        # short heads with the same mask and scores share a call, which takes 0.3 ms of Python
+        numbers = max(region.n_rows, p.width, 1) * max(region.n_columns, p.width, 1)
+        together = max(_MOST_TOGETHER // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
+        items = [(b, heads) for b in np.ndindex(*p.batch) for heads in even_cuts(p.n_heads, together)]
         with compute_threads() as pool:
-            pool.share([(b, h) for b in np.ndindex(*p.batch) for h in range(p.n_heads)], work, threads)
+            pool.share(items, work, threads)
+
+
+def _keys_of(keys: Array, heads: range, shared: int) -> Array:
+    """Return the keys of some query heads, `(heads, s, D)`, or `(s, D)` for a single one."""
+    if len(heads) == 1:
+        return keys[heads.start // shared, ...]
+    xp = namespace_of(k=keys)
+    return xp.take(keys, xp.asarray([h // shared for h in heads], device=keys.device), axis=0)
 
 
 def _tokens(groups: Sequence[Group]) -> Integers:
