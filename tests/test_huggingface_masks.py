@@ -125,6 +125,13 @@ def test_learned_queries_are_for_all_entries() -> None:
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=1e-5)
 
 
+def test_a_mask_that_is_only_read_stays_a_rule() -> None:
+    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    assert torch.vmap(lambda x: x + mask)(torch.ones(3)).shape == (3, 1, 1, 4, 5)
+    assert mask[0, 0][0, 0] == mask.cpu()[0, 0, 0, 0] == mask.numpy()[0, 0, 0, 0] == 0
+    assert carried(mask, 4, 5) == carried(mask[..., :4], 4, 4) == Causal()
+
+
 EDITS = {
     "index of an index": lambda mask: mask[0, 0][2:, 1:2].fill_(-9),
     "slice": lambda mask: mask[:, :, 2:, 1:2].fill_(-9),

@@ -74,7 +74,7 @@ def _carriers() -> Any:
 
         It says that it is on the model's device, where checkpoints then keep the state of random numbers, and stays as
         it is when it is moved or detached. Any other function gets its numbers. If it changes them, or returns a view
-        by which they may be changed, they are kept and replace the mask, also for the tensor that this is a slice of.
+        by which they may be changed, they are kept, also for the tensor that this is a slice of; see `carried`.
         """
 
         cqs_part: Callable[[slice, slice], Any]
@@ -103,10 +103,12 @@ def _carriers() -> Any:
             return result
 
         def cqs_numbers(self) -> Any:
+            """Return the numbers that were kept, or else new ones."""
             shared = self.cqs_shared()
             return self.cqs_new() if shared is None else shared
 
         def cqs_shared(self) -> Any:
+            """Return this tensor's part of the numbers that were kept; None if none were."""
             if self.cqs_whole is None:
                 return self.cqs_kept
             whole, index = self.cqs_whole
@@ -114,6 +116,7 @@ def _carriers() -> Any:
             return None if shared is None else shared[index]
 
         def cqs_keep(self) -> None:
+            """Keep the numbers of the whole mask from now on."""
             if self.cqs_whole is None:
                 self.cqs_kept = self.cqs_numbers()
             else:
@@ -145,7 +148,10 @@ def _is_view(result: Any, numbers: Array) -> bool:
     """Whether a result may share memory with a tensor."""
     if isinstance(result, np.ndarray):
         return result.base is not None
-    return is_tensor(result) and not result.is_sparse and result.untyped_storage() is numbers.untyped_storage()
+    try:
+        return is_tensor(result) and result.untyped_storage() is numbers.untyped_storage()
+    except RuntimeError:  # it has no storage, as inside `torch.vmap`
+        return False
 
 
 def _slices(index: Any, n_axes: int) -> tuple[slice, ...] | None:
@@ -187,13 +193,14 @@ def _transformers_mask(name: str, queries: range, keys: range, **arguments: Any)
 
 
 def carried(mask: Array | None, n_queries: int, n_keys: int) -> Mask | Array | None:
-    """Return the mask that a tensor of `mask_of` holds, or its numbers if it is for one query and serves all.
+    """Return the mask that a tensor of `mask_of` holds, or its numbers if they were changed, or must be broadcast.
 
     A tensor with data, or a `BlockMask`, is returned as it is.
     """
     if not isinstance(mask, _carriers()):
         return mask
-    is_as_made = mask.cqs_shared() is None and tuple(mask.shape[-2:]) == (n_queries, n_keys)
+    shared = mask.cqs_shared()  # the rule holds as long as views have only been read
+    is_as_made = tuple(mask.shape[-2:]) == (n_queries, n_keys) and (shared is None or shared.equal(mask.cqs_new()))
     content: Mask | Array = mask.cqs_mask if is_as_made else mask.cqs_numbers()
     return content
 
