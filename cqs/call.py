@@ -138,7 +138,7 @@ def prepare_call(
         options = Setting(
             output=target.kind, output_dtype=target.dtype, keeps_lse=return_lse, keeps_results=job is not None,
             changes_scores=scores is not None, has_sink_logits=logits is not None,
-            has_no_score_mod=scores is not None and score_mod is None,
+            only_caps_and_biases=scores is not None and score_mod is None,
         )  # fmt: skip
 
         def decide(begun: Job | None) -> tuple[Place, Plan]:

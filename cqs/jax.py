@@ -116,8 +116,7 @@ def attention(
     joined = _joined(options, {name: _stand_in(x) for name, x in arrays.items()})
     with jax.ensure_compile_time_eval():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
-        options["samples"] = _samples(rule, problem)
-        fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem)
+        fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
     # copy NumPy arrays, so that later changes do not affect the traced function
     arrays = {name: x if is_of_jax(x) else jax.numpy.array(x) for name, x in arrays.items()}
     try:
@@ -237,16 +236,16 @@ def _counts_entries(mask: Mask | None, problem: AttentionProblem) -> bool:
 
 
 def _new_differentiable(
-    problem: AttentionProblem, named: tuple[tuple[str, Any], ...], is_mapped_in_turn: bool
+    problem: AttentionProblem, named: tuple[tuple[str, Any], ...], is_mapped_in_turn: bool, samples: tuple[str, ...]
 ) -> Callable[..., tuple[Array, Array]]:
     """Return a differentiable function of q, k, v and a dictionary of arrays, for a problem and fixed options.
 
     The function returns output and log-sum-exp. `is_mapped_in_turn` makes `jax.vmap` call it once for each entry.
+    It raises an error if the `_samples` of the mask are not `samples` any more.
     """
     import jax
 
     options = dict(named)
-    samples = options.pop("samples")
     wide = jax.numpy.dtype(problem.accumulator_dtype)
     n_axes = len(problem.out_shape)
     method = "sequential" if is_mapped_in_turn else "expand_dims"

@@ -5,17 +5,21 @@ that are recomputed from that number are 1 instead of 1/n. Kernels know the roun
 but `cqs.attention` does not return it. So such rows are computed again.
 """
 
+from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import Any
 
 import numpy as np
 
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.call import Call, prepare_call
+from cqs.engines import Engine
 from cqs.in_order import InOrder
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Ranges
-from cqs.partial import Partial, merge_into
+from cqs.partial import LogSum, Partial, merge_into, merge_weights
 from cqs.problem import AttentionProblem
+from cqs.scores import ALiBi, Relative
 from cqs.sources import like_of
 from cqs.sums import OutputSums
 from cqs.types import Array
@@ -23,7 +27,7 @@ from cqs.worker import TaskResult, Worker
 
 __all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
 
-BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp, beside its call of attention
+BYTES_PER_ROW = 160  # most that `rounding_errors` holds for each log-sum-exp, beside its call of attention
 
 
 def is_coarse(lse: Array) -> bool:
@@ -33,7 +37,17 @@ def is_coarse(lse: Array) -> bool:
 
 
 def rounding_errors(
-    problem: AttentionProblem, q: Any, k: Any, lse: Array, memory: int | str | None = None, **options: Any
+    problem: AttentionProblem,
+    q: Any,
+    k: Any,
+    lse: Array,
+    *,
+    softcap: float | None,
+    bias: Array | ALiBi | Relative | None,
+    score_mod: Callable[..., Array] | None,
+    engine: Engine | Executor | None,
+    sink_logits: Array | None = None,
+    memory: int | str | None = None,
 ) -> Array:
     """Return the exact log-sum-exps minus the given ones where these are coarse, and 0 elsewhere.
 
@@ -44,9 +58,10 @@ def rounding_errors(
     q, k : array or path
         Queries and keys, as for `cqs.attention`.
     lse : array, `(*B, H, T)`
-        Log-sum-exps. A row gets 0 if its keys give another number, as when that includes a sink or further keys.
-    memory, **options
-        `memory`, `softcap`, `bias`, `score_mod` and `engine`, as for `cqs.attention`.
+        Log-sum-exps. A row gets 0 if the call gives another number. Further keys or sinks that they include, and
+        that are lost in rounding, cannot be noticed.
+    softcap, bias, score_mod, engine, sink_logits, memory
+        As for `cqs.attention`.
 
     Returns
     -------
@@ -58,11 +73,10 @@ def rounding_errors(
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
     with prepare_call(
         q, k, dummy_values(problem, lse), workers=None, mask=mask, is_causal=False, scale=problem.scale,
-        sink_logits=None, backend=None, devices=None, kernel="auto", strategy="auto", return_lse=True, out=None,
-        memory=memory, **options,
+        softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
+        kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
     ) as call:  # fmt: skip
-        total = _merged_results(call)
-        again, rest = call.hand_out(total.lse), call.hand_out(total.rest)
+        again, rest = map(call.hand_out, _log_sums(call))
     return xp.where(coarse & (again == lse), rest, xp.zeros_like(rest))
 
 
@@ -76,7 +90,7 @@ def dummy_values(problem: AttentionProblem, like: Array) -> Array:
     return xp.broadcast_to(ones, shape)
 
 
-def _merged_results(call: Call) -> Partial:
+def _log_sums(call: Call) -> LogSum:
     """Run all tasks and merge their results. Unlike a `Tiler`, this keeps the `rest` of rows that are complete."""
     problem, like = call.plan.problem, like_of(call.source.q)
     xp = namespace_of(q=like)
@@ -89,4 +103,6 @@ def _merged_results(call: Call) -> Partial:
 
     call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), lambda x: results.add(x, merge))
     results.check_complete()
-    return sums.total
+    of_keys = LogSum(sums.total.lse, sums.total.rest)
+    with plain_arithmetic():
+        return of_keys if call.sink_logits is None else merge_weights(xp, of_keys, LogSum(call.sink_logits, None))[2]

@@ -146,6 +146,11 @@ def test_a_sink_keeps_its_weight() -> None:
     assert not any(x.any() for x in cqs.attention_backward(dout, q, k, v, *results))
 
 
+def test_a_map_counts_a_sink_that_is_as_low_as_all_keys() -> None:
+    q, low = np.zeros((1, 4, 8), np.float32), np.full((1, 1), -1e9, np.float32)
+    np.testing.assert_allclose(cqs.attention_map(q, q, bias=low, sink_logits=low[0]), 1 / 5, rtol=1e-6)
+
+
 def test_usual_rows_are_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     dout, q, k, v, bias = (x[:2] for x in padded())
     options: dict[str, Any] = {"bias": bias, "mask": np.arange(N)[:, None] > 3}  # some log-sum-exps are -inf

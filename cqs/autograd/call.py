@@ -157,8 +157,8 @@ def attention(
         out_and_lse: tuple[Array, Array] = differentiable.apply(*arguments, *captured)
         return out_and_lse
 
-    def rest(lse: Array, mask: Mask) -> Array | float:
-        return rest_of(lse, q, k, Changing(mask, None, numbers, isinstance(bias, Relative)), common)
+    def rest(lse: Array, mask: Mask, sinks: Array | None) -> Array | float:
+        return rest_of(lse, q, k, Changing(mask, sinks, numbers, isinstance(bias, Relative)), common)
 
     if dropout is None:
         out, lse = attend(v, mask, sink_logits, is_causal)
@@ -190,7 +190,7 @@ def _widened(x: Any) -> Any:
 
 def _dropped(
     attend: Callable[[Array, Mask, Array | None], tuple[Array, Array]],
-    rest: Callable[[Array, Mask], Array | float],
+    rest: Callable[[Array, Mask, Array | None], Array | float],
     v: Array,
     mask: Mask,
     sink_logits: Array | None,
@@ -210,7 +210,8 @@ def _dropped(
     _, of_dropped = attend(ones, hidden, sink_logits)
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
     top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
-    of_kept, of_dropped = ((lse - top) + rest(lse, rule) for lse, rule in ((of_kept, seen), (of_dropped, hidden)))
+    of_kept = (of_kept - top) + rest(of_kept, seen, None)
+    of_dropped = (of_dropped - top) + rest(of_dropped, hidden, sink_logits)
     share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
     # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
     return torch.where(share > 0, out * (share / kept.probability), 0), top + torch.logaddexp(of_kept, of_dropped)

@@ -102,7 +102,7 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
     given = options | changing.options()
     problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
     with torch.no_grad():
-        names = "memory", "engine", "softcap", "bias", "score_mod"
+        names = "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
         return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
 
 

@@ -195,13 +195,7 @@ def attention_backward(
     dout, q, k, v, out, lse, dlse, numbers = without_gradients(
         dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias)
     )
-    is_asked = true_or_false("return_dbias", return_dbias, "True asks for the gradient of `bias`")
-    if is_asked and not hasattr(numbers_of(bias), "shape"):
-        rule, remedy = (
-            "be given with a `bias` that is an array",
-            "leave it out, or give one or a `cqs.scores.Relative`",
-        )
-        raise OptionError.of("return_dbias", rule, f"bias={bias!r}", remedy)
+    is_asked = _is_dbias_asked(return_dbias, bias)
     runner = as_engine(engine, q)
     (q, k, v, dout, lse, dlse, numbers, out), hand_out = borrowed(
         by_cupy=False, by_numpy=kernel in ("auto", "numba"), q=q, k=k, v=v, dout=dout, lse=lse, dlse=dlse,
@@ -229,7 +223,13 @@ def attention_backward(
             if memory is None
             else plan_within(problem, scheduler, read, shape, has_rest)
         )
-        rest = _rest(problem, q, k, lse, memory, runner, softcap, bias, scores) if has_rest else None
+        rest = None
+        if has_rest:
+            rest = rounding_errors(
+                problem, q, k, lse, softcap=softcap, bias=bias, engine=runner,
+                score_mod=None if scores is None else scores.score_mod,
+                memory=None if memory is None else parse_bytes("memory", memory) - BYTES_PER_ROW * prod(lse.shape),
+            )  # fmt: skip
         of_rows = {"lse": lse, "dlse": dlse, "rest": rest}
         rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
         source = GradientSource(problem, inputs, **opened, **rows)
@@ -243,16 +243,13 @@ def attention_backward(
         return type(gradients)(*map(hand_out, gradients))
 
 
-def _rest(
-    problem: AttentionProblem, q: InputLike, k: InputLike, lse: Array, memory: int | str | None, engine: Engine,
-    softcap: float | None, bias: Array | ALiBi | Relative | None, scores: Scores | None,
-) -> Array:  # fmt: skip
-    """Return the rounding errors of coarse log-sum-exps, within the memory of the backward pass."""
-    left = None if memory is None else parse_bytes("memory", memory) - BYTES_PER_ROW * prod(problem.lse_shape)
-    score_mod = None if scores is None else scores.score_mod
-    return rounding_errors(
-        problem, q, k, lse, memory=left, engine=engine, softcap=softcap, bias=bias, score_mod=score_mod
-    )
+def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:
+    """Return whether the gradient of the bias is asked for, and check that the bias has one."""
+    is_asked = true_or_false("return_dbias", return_dbias, "True asks for the gradient of `bias`")
+    if is_asked and not hasattr(numbers_of(bias), "shape"):
+        rule, remedy = "be given with a `bias` that is an array", "leave it out, or give one or a `cqs.scores.Relative`"
+        raise OptionError.of("return_dbias", rule, f"bias={bias!r}", remedy)
+    return is_asked
 
 
 def _kernel(name: str, xp: Namespace) -> str:

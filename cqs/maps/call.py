@@ -69,8 +69,8 @@ def attention_map(
     workers : int, optional
         W, the number of tasks. The default is chosen as for `cqs.attention`.
     mask, is_causal, scale, softcap, bias, score_mod, sink_logits
-        As for `cqs.attention`. Sink logits are included in `lse`, and only used if that is computed here. The weight of
-        the sinks is missing in the sums of the rows.
+        As for `cqs.attention`. Sink logits are included in `lse`, and only used if that is computed here, or is huge.
+        The weight of the sinks is missing in the sums of the rows.
     engine : Engine or Executor, optional
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
@@ -129,10 +129,11 @@ def attention_map(
         if sink_logits is not None:
             checked_sink_logits(sink_logits, problem, like)
         options: dict[str, Any] = {"workers": workers, "engine": runner, "strategy": strategy}
-        changes: dict[str, Any] = {"softcap": softcap, "bias": bias, "score_mod": scores and scores.score_mod}
+        changes: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits}
+        changes["score_mod"] = None if scores is None else scores.score_mod
         if lse is None:
             v = dummy_values(problem, like)
-            _, lse = cqs.api.attention(q, k, v, return_lse=True, sink_logits=sink_logits, **rule, **changes, **options)
+            _, lse = cqs.api.attention(q, k, v, return_lse=True, **rule, **changes, **options)
         _check_lse(problem, like, lse)
         rest = None
         if is_coarse(lse):

@@ -66,6 +66,7 @@ class Blocks(Mask):
         object.__setattr__(self, "size", _pair(self.size))
         object.__setattr__(self, "_turns", _turns_of(layout))
         per_row = np.count_nonzero(self._turns) / max(prod(layout.shape[:-1]), 1)
+        # the queries of a block share its edges; the exponent fits blocks of 1 to 64 queries
         most = layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN
         object.__setattr__(self, "_is_ragged", bool(per_row > max(most, _FEW_TURNS)))
 

@@ -82,8 +82,8 @@ class Setting:
         Whether the results of tasks are saved in a job directory, and may be loaded from there.
     changes_scores : bool
         Whether scores are modified (softcap, bias, `score_mod`), which needs temporary blocks of scores.
-    has_no_score_mod : bool
-        Whether these changes are known to be only a soft cap and a bias. The compiled kernel needs no blocks for those.
+    only_caps_and_biases : bool
+        Whether there are changes, and no `score_mod` is among them. The compiled kernel needs no blocks for those.
     differentiates_scores : bool
         Whether gradients pass through a `score_mod`, which needs further blocks.
     has_sink_logits : bool
@@ -113,7 +113,7 @@ class Setting:
     is_spilled: bool = False
     keeps_results: bool = False
     changes_scores: bool = False
-    has_no_score_mod: bool = False
+    only_caps_and_biases: bool = False
     differentiates_scores: bool = False
     has_sink_logits: bool = False
     read_bytes: int = 0
@@ -156,7 +156,9 @@ class Setting:
     @property
     def computing_kernel(self) -> str:
         """Name of the kernel that computes the blocks: the compiled one passes a `score_mod` on to NumPy's."""
-        return "numpy" if self.kernel == "numba" and self.changes_scores and not self.has_no_score_mod else self.kernel
+        return (
+            "numpy" if self.kernel == "numba" and self.changes_scores and not self.only_caps_and_biases else self.kernel
+        )
 
     @property
     def shares_tasks(self) -> bool:
