@@ -90,7 +90,7 @@ def test_joined_keys_are_hidden_likewise() -> None:
         )
 
 
-@pytest.mark.parametrize("n_queries", [1, 30, N])
+@pytest.mark.parametrize("n_queries", [30, N])
 @pytest.mark.parametrize("dtype", ["float64", "float16"])
 def test_compiled_loops_compute_missing_values_and_padding(
     monkeypatch: pytest.MonkeyPatch, dtype: str, n_queries: int

@@ -212,9 +212,11 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     hidden_here = hidden + key if hidden != 0 else 0
     if not are_hidden(hidden_here, n):
         k = readable(k_rows, room.keys, block.depth, _access(block, k_rows))
-        access = COPIED if is_any_hidden(hidden_here, n) else _access(block, v_rows)
-        v = readable(v_rows, room.values, block.width, access)
-        clear_hidden(v[0], v[1], block.width, hidden_here, n)
+        # for few queries, a copy would take a fifth of the time
+        is_cleared = not are_few(block.n_lanes, block.depth) and is_any_hidden(hidden_here, n)
+        v = readable(v_rows, room.values, block.width, COPIED if is_cleared else _access(block, v_rows))
+        if is_cleared:
+            clear_hidden(v[0], v[1], block.width, hidden_here, n)
         round_small_to_zero()
         keys = Keys(*k, *v, key, n, kind, seen_where(kind, runs[p, 4], flags), runs[p, 5], hidden)
         k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
