@@ -21,7 +21,7 @@ from .number import ITEM, REAL, as_real
 from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .tiles import fill, fold
-from .vectors import LANES, VECTOR_BYTES, all_less, compiled, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, all_less, compiled, inlined, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
 
@@ -189,6 +189,16 @@ def _write_queries(block, sums, dq, head, first_row, first, second):
             r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
 
 
+@inlined
+def _copy_keys(k_rows, v_rows, keys, values, width, value_width, hidden_at, key):
+    """Copy keys and values as `readable` does, and clear those that are hidden from all rows."""
+    k, v = readable(k_rows, keys, width, COPIED), readable(v_rows, values, value_width, COPIED)
+    flags = hidden_at + key if hidden_at != 0 else 0
+    clear_hidden(k[0], k[1], width, flags, k_rows.n)
+    clear_hidden(v[0], v[1], value_width, flags, v_rows.n)
+    return k, v
+
+
 _ROOM = types.UniTuple(REAL[::1], 11)
 
 
@@ -288,9 +298,7 @@ def differentiate(
                 for key in range(0, n_in_piece, most_keys):
                     n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
                     k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
-                    k, v = readable(k_rows, keys, width, COPIED), readable(v_rows, values, value_width, COPIED)
-                    clear_hidden(k[0], k[1], width, hidden_at + key if hidden_at != 0 else 0, n_here)
-                    clear_hidden(v[0], v[1], value_width, hidden_at + key if hidden_at != 0 else 0, n_here)
+                    k, v = _copy_keys(k_rows, v_rows, keys, values, width, value_width, hidden_at, key)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
                     dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM
                     for n in range(n_panels):
