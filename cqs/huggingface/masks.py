@@ -1,13 +1,12 @@
 """Masks of `transformers` as rules of `cqs.masks`, carried to the layers by tensors without data."""
 
 from collections.abc import Callable
-from functools import cache, reduce
+from functools import reduce
 from importlib import import_module
 from typing import Any, cast
 
 import numpy as np
 
-from cqs.backend.arrays import is_tensor
 from cqs.backend.graphs import is_traced_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
 from cqs.masks.padding import padding_of
@@ -48,9 +47,11 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
     """
     import torch
 
+    from cqs.huggingface.carrier import MaskCarrier
+
     mask = _mask(queries, keys, **arguments)
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
-    carrier: Array = torch.empty(shape, dtype=arguments.get("dtype"), device="meta").as_subclass(_carriers())
+    carrier: Array = torch.empty(shape, dtype=arguments.get("dtype"), device="meta").as_subclass(MaskCarrier)
     carrier.cqs_mask, carrier.cqs_device = mask, torch.device(arguments.get("device") or "cpu")
 
     def part(rows: slice, columns: slice) -> Array:
@@ -61,106 +62,6 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
 
     carrier.cqs_part, carrier.cqs_new = part, numbers
     return carrier
-
-
-@cache
-def _carriers() -> Any:
-    """Return the tensor type of `_carrier`, created on first use."""
-    import torch
-    from torch.utils._pytree import tree_leaves, tree_map_only
-
-    class MaskCarrier(torch.Tensor):
-        """Tensor without data that holds a mask, as do its slices along queries and keys.
-
-        It says that it is on the model's device, where checkpoints then keep the state of random numbers, and stays as
-        it is when it is moved or detached. Any other function gets its numbers. If it changes them, or returns a view
-        by which they may be changed, they are kept, also for the tensor that this is a slice of; see `carried`.
-        """
-
-        cqs_part: Callable[[slice, slice], Any]
-        cqs_new: Callable[[], Any]
-        cqs_whole: tuple[Any, tuple[slice, ...]] | None = None  # the tensor that this is a slice of, and the index
-        cqs_kept: Any = None
-
-        @classmethod
-        def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            name = function.__name__
-            if name in ("__get__", "__set__", "size", "dim", "is_floating_point"):
-                result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
-                if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
-                    return result
-            is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
-            if is_in_place and args and isinstance(args[0], cls):
-                args[0].cqs_keep()
-            masks = {id(x): x for x in tree_leaves((args, kwargs)) if isinstance(x, cls)}
-            numbers = {n: mask.cqs_numbers() for n, mask in masks.items()}
-            given, named = tree_map_only(cls, lambda mask: numbers[id(mask)], (args, kwargs or {}))
-            result = function(*given, **named)
-            for n, mask in masks.items():
-                if mask.cqs_shared() is None and any(_is_view(x, numbers[n]) for x in tree_leaves(result)):
-                    mask.cqs_keep()
-                    return cls.__torch_function__(function, types, args, kwargs)
-            return result
-
-        def cqs_numbers(self) -> Any:
-            """Return the numbers that were kept, or else new ones."""
-            shared = self.cqs_shared()
-            return self.cqs_new() if shared is None else shared
-
-        def cqs_shared(self) -> Any:
-            """Return this tensor's part of the numbers that were kept; None if none were."""
-            if self.cqs_whole is None:
-                return self.cqs_kept
-            whole, index = self.cqs_whole
-            shared = whole.cqs_shared()
-            return None if shared is None else shared[index]
-
-        def cqs_keep(self) -> None:
-            """Keep the numbers of the whole mask from now on."""
-            if self.cqs_whole is None:
-                self.cqs_kept = self.cqs_numbers()
-            else:
-                self.cqs_whole[0].cqs_keep()
-
-        @property
-        def device(self) -> Any:  # type: ignore[override]
-            return getattr(self, "cqs_device", None) or torch.Tensor.device.__get__(self)
-
-        def to(self, *args: Any, **kwargs: Any) -> Any:
-            dtypes = [x for x in (*args, *kwargs.values()) if isinstance(x, torch.dtype)]
-            return self if all(x == self.dtype for x in dtypes) else super().to(*args, **kwargs)
-
-        def detach(self) -> Any:
-            return self
-
-        def __getitem__(self, index: Any) -> Any:
-            cuts = _slices(index, self.ndim)
-            if cuts is None or any(range(n)[cut] != range(n) for n, cut in zip(self.shape[:2], cuts, strict=False)):
-                return super().__getitem__(index)
-            part = self.cqs_part(*cuts[2:])
-            part.cqs_whole = self, cuts
-            return part
-
-    return MaskCarrier
-
-
-def _is_view(result: Any, numbers: Array) -> bool:
-    """Whether a result may share memory with a tensor."""
-    if isinstance(result, np.ndarray):
-        return result.base is not None
-    try:
-        return is_tensor(result) and result.untyped_storage() is numbers.untyped_storage()
-    except RuntimeError:  # it has no storage, as inside `torch.vmap`
-        return False
-
-
-def _slices(index: Any, n_axes: int) -> tuple[slice, ...] | None:
-    """Return the slice along each axis for an index; None if the index has anything but slices of step 1."""
-    cuts = list(index) if isinstance(index, tuple) else [index]
-    place = next((n for n, cut in enumerate(cuts) if cut is ...), len(cuts))
-    cuts[place : place + 1] = [slice(None)] * (n_axes - len(cuts) + (place < len(cuts)))
-    is_sliced = all(isinstance(cut, slice) and cut.step in (None, 1) for cut in cuts)
-    return tuple(cuts) if is_sliced else None
 
 
 def _mask(
@@ -197,7 +98,9 @@ def carried(mask: Array | None, n_queries: int, n_keys: int) -> Mask | Array | N
 
     A tensor with data, or a `BlockMask`, is returned as it is.
     """
-    if not isinstance(mask, _carriers()):
+    from cqs.huggingface.carrier import MaskCarrier
+
+    if not isinstance(mask, MaskCarrier):
         return mask
     shared = mask.cqs_shared()  # the rule holds as long as views have only been read
     is_as_made = tuple(mask.shape[-2:]) == (n_queries, n_keys) and (shared is None or shared.equal(mask.cqs_new()))
