@@ -188,6 +188,13 @@ def test_groups_that_are_cut_into_fewer_parts_than_the_largest_are_counted(tmp_p
     assert plan.projected_bytes <= 2 * MIB
 
 
+def test_the_least_budget_is_named_if_a_mask_hides_everything() -> None:
+    shapes, options = [(4, 16, 128), (2, 100, 128), (2, 100, 64)], {"mask": Causal(-56), "dtype": "float64"}
+    assert cqs.plan(*shapes, memory="1.1 MiB", **options).projected_bytes > MIB
+    with pytest.raises(BudgetError, match=r"at least 1\.1 MiB"):
+        cqs.plan(*shapes, memory=1000, **options)
+
+
 def test_the_least_works_where_fewer_tasks_would_not_hold_more() -> None:
     """Memory does not shrink with every additional task, so a search for the fewest tasks may miss a plan that fits."""
     shapes = [(2, 3722, 8)] * 3

@@ -31,6 +31,7 @@ __all__ = [
     "head_choices",
     "of_complete_rows",
     "settings_within",
+    "too_small",
     "worker_choices",
 ]
 
@@ -111,16 +112,11 @@ class Candidate(Projection):
     def _reads(self) -> TaskReads:
         return estimated_reads(self.problem, self.strategy, self.workers, self.size, self.grain, self.setting)
 
-    def __str__(self) -> str:
-        heads = "all heads" if self.grain.kv_heads is None else plural(self.grain.kv_heads, "key head")
-        threads = self.setting.threads if self.setting.is_one_by_one else self.setting.in_flight
-        return f"{self.strategy}, {plural(self.workers, 'task')} for {heads} at a time, {plural(threads, 'thread')}"
-
 
 def best_within(
     problem: AttentionProblem, strategies: Sequence[str], workers: int | None, setting: Setting, memory: int
-) -> Candidate:
-    """Return the candidate that is predicted to be fastest among those that hold at most `memory` bytes.
+) -> Candidate | None:
+    """Return the candidate that is predicted to be fastest among those that hold at most `memory` bytes, if any does.
 
     Candidates within 1 % of the fastest count as equal, as predictions are no more accurate than that. Of these, the
     one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results.
@@ -137,11 +133,6 @@ def best_within(
         Resources and options. Its numbers of threads and of tasks in flight are upper limits.
     memory : int
         Memory budget in bytes.
-
-    Raises
-    ------
-    BudgetError
-        If no candidate fits. The message names the smallest budget that works.
     """
     setting = replace(setting, memory=memory)
     flops = problem.most_flops
@@ -165,12 +156,10 @@ def best_within(
                 timed = [(x.seconds(flops), x) for x in tried if x.projected_bytes <= memory]
                 fastest = min([fastest, *(seconds for seconds, _ in timed)])
                 fitting += timed
-    if fitting:
-        near = [candidate for seconds, candidate in fitting if seconds <= _AS_FAST * fastest]
-        moved = [candidate.traffic for candidate in near]
-        sizes = [(x.results, x.moved) if setting.keeps_results else (x.moved,) for x in moved]
-        return near[sizes.index(min(sizes))]
-    raise _too_small(problem, strategies, workers, setting, memory)
+    near = [candidate for seconds, candidate in fitting if seconds <= _AS_FAST * fastest]
+    moved = [candidate.traffic for candidate in near]
+    sizes = [(x.results, x.moved) if setting.keeps_results else (x.moved,) for x in moved]
+    return near[sizes.index(min(sizes))] if near else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,24 +289,35 @@ def head_choices(problem: AttentionProblem) -> list[int | None]:
     return choices
 
 
-def _too_small(
-    problem: AttentionProblem, strategies: Sequence[str], workers: int | None, setting: Setting, memory: int
+def too_small(
+    problem: AttentionProblem, strategies: Sequence[str], workers: int | None, setting: Setting, plan: Projection | None
 ) -> BudgetError:
-    """Return the error for a budget that is too small, which names the smallest one that works."""
-    candidates = (
+    """Return the error for a `setting.memory` that is too small, which names the smallest budget that works.
+
+    A `plan` that is taken if it fits may need less than any candidate, since it knows what the mask hides.
+    """
+    assert setting.memory is not None
+    ways: list[Projection] = [] if plan is None else [plan]
+    ways += (
         family.at(W)
         for strategy, variant in product(strategies, _fewer(setting))
         for family in _groups(problem, strategy, variant)[-1]
         for W in (_spread(family.choices) if workers is None else (workers,))
     )
-    least_bytes, least = min(((x.projected_bytes, x) for x in candidates), key=itemgetter(0))
-    rule = f"be at least {format_bytes_up(least_bytes)} ({least})"
+    least_bytes, least = min(((x.projected_bytes, x) for x in ways), key=itemgetter(0))
+    rule = f"be at least {format_bytes_up(least_bytes)} ({_described(least)})"
     remedies = ["raise it"]
     if workers is not None:
         remedies.append("leave `workers` out to let cqs choose")
     if setting.output == "new" and not setting.devices:
         remedies.append("give `out=` an array or a file, which does not count")
-    return BudgetError.of("memory", rule, format_bytes(memory), ", or ".join(remedies))
+    return BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))
+
+
+def _described(way: Projection) -> str:
+    heads = "all heads" if way.grain.kv_heads is None else plural(way.grain.kv_heads, "key head")
+    threads = way.setting.threads if way.setting.is_one_by_one else way.setting.in_flight
+    return f"{way.strategy}, {plural(way.workers, 'task')} for {heads} at a time, {plural(threads, 'thread')}"
 
 
 def _spread(choices: Sequence[int]) -> Sequence[int]:

@@ -9,7 +9,7 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
-from cqs.schedule.budget import Candidate, best_within, format_bytes_up, of_complete_rows, settings_within
+from cqs.schedule.budget import Candidate, best_within, format_bytes_up, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
@@ -135,11 +135,14 @@ class Scheduler:
         if self.memory is None:
             return self._usual_plan(problem, strategies, self.setting)
         memory = parse_bytes("memory", self.memory)
+        usual_plan = None
         if self._may_have_enough:
             usual_plan = self._usual_plan(problem, strategies, replace(self.setting, memory=memory))
             if usual_plan.projected_bytes <= memory:
                 return usual_plan
         candidate = self._candidate_within(problem, strategies, memory)
+        if candidate is None:
+            raise too_small(problem, strategies, workers, replace(self.setting, memory=memory), usual_plan)
         return _plan(problem, candidate.strategy, candidate.workers, candidate.grain, candidate.setting)
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
@@ -176,12 +179,13 @@ class Scheduler:
         rule = f"be at least {least} for tasks of this size"
         raise BudgetError.of("memory", rule, format_bytes(memory), "raise it")
 
-    def _candidate_within(self, problem: AttentionProblem, strategies: tuple[str, ...], memory: int) -> Candidate:
+    def _candidate_within(
+        self, problem: AttentionProblem, strategies: tuple[str, ...], memory: int
+    ) -> Candidate | None:
         if self.workers is None and self.setting.keeps_results:
-            try:
-                return best_within(problem, strategies, self._default_workers(problem), self.setting, memory)
-            except BudgetError:  # a larger number of workers may fit
-                pass
+            candidate = best_within(problem, strategies, self._default_workers(problem), self.setting, memory)
+            if candidate is not None:  # else a larger number of workers may fit
+                return candidate
         return best_within(problem, strategies, self.workers, self.setting, memory)
 
     @property
