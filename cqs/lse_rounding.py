@@ -11,23 +11,20 @@ from typing import Any
 
 import numpy as np
 
-from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, plain_arithmetic
-from cqs.call import Call, prepare_call
+from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host
+from cqs.call import prepare_call
 from cqs.engines import Engine
-from cqs.in_order import InOrder
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Ranges
-from cqs.partial import LogSum, Partial, merge_into, merge_weights
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative
-from cqs.sources import like_of
-from cqs.sums import OutputSums
+from cqs.tiler import Tiler
 from cqs.types import Array
-from cqs.worker import TaskResult, Worker
+from cqs.worker import Worker
 
 __all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
 
-BYTES_PER_ROW = 160  # most that `rounding_errors` holds for each log-sum-exp, beside its call of attention
+BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp beside its call of attention; 65 measured
 
 
 def is_coarse(lse: Array) -> bool:
@@ -76,7 +73,10 @@ def rounding_errors(
         softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
         kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
     ) as call:  # fmt: skip
-        again, rest = map(call.hand_out, _log_sums(call))
+        tiler = Tiler(call.plan, call.target.open(), call.sink_logits)
+        call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), tiler.add)
+        total = tiler.result()
+        again, rest = call.hand_out(total.lse), call.hand_out(total.rest)
     return xp.where(coarse & (again == lse), rest, xp.zeros_like(rest))
 
 
@@ -88,21 +88,3 @@ def dummy_values(problem: AttentionProblem, like: Array) -> Array:
     xp, shape = namespace_of(like=like), (*problem.input_shapes["k"][:-1], 1)
     ones = xp.ones((1,) * len(shape), dtype=dtype_of(xp, problem.dtype), device=like.device)
     return xp.broadcast_to(ones, shape)
-
-
-def _log_sums(call: Call) -> LogSum:
-    """Run all tasks and merge their results. Unlike a `Tiler`, this keeps the `rest` of rows that are complete."""
-    problem, like = call.plan.problem, like_of(call.source.q)
-    xp = namespace_of(q=like)
-    empty = Partial.empty(xp, problem.out_shape, dtype_of(xp, problem.accumulator_dtype), like.device)
-    sums, results = OutputSums(merge_into, xp, empty), InOrder[TaskResult](call.plan)
-
-    def merge(result: TaskResult) -> None:
-        with plain_arithmetic():
-            sums.add(result.task.heads, result.task.strips, result.partials)
-
-    call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), lambda x: results.add(x, merge))
-    results.check_complete()
-    of_keys = LogSum(sums.total.lse, sums.total.rest)
-    with plain_arithmetic():
-        return of_keys if call.sink_logits is None else merge_weights(xp, of_keys, LogSum(call.sink_logits, None))[2]

@@ -36,7 +36,7 @@ class OutputSums:
     def __init__(self, merge: Merge, xp: Namespace, total: Partial) -> None:
         self._merge = merge
         self._xp = xp
-        self.total = total
+        self._total = total
         self._begun: set[tuple[HeadBlock | None, int]] = set()
         total.out[...] = 0
         total.lse[...] = -xp.inf
@@ -62,7 +62,7 @@ class OutputSums:
 
     def _rows(self, heads: HeadBlock | None, rows: range) -> Partial:
         lead = (...,) if heads is None else heads.of_queries
-        return self.total.at(*lead, slice(rows.start, rows.stop))
+        return self._total.at(*lead, slice(rows.start, rows.stop))
 
 
 class MemorySums:

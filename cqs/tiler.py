@@ -82,7 +82,8 @@ class Tiler:
         self._emit = emit
         is_in_place = isinstance(self._output, ArrayOutput) and like.dtype == dtype and not plan.keeps_sums_on_device
         keeps_lse = plan.setting.keeps_lse or (is_in_place and not plan.completes_each)
-        self._lse = xp.full(problem.lse_shape, -xp.inf, dtype=dtype, device=like.device) if keeps_lse else None
+        lse = xp.full(problem.lse_shape, -xp.inf, dtype=dtype, device=like.device) if keeps_lse else None
+        self._total = Partial(like if is_in_place else None, lse)  # of all rows
         self._sums = None if plan.completes_each else self._new_sums(is_in_place)
         self._sink_logits = sink_logits
         self._results = InOrder[TaskResult](plan)
@@ -117,7 +118,7 @@ class Tiler:
         return self._results.n_added
 
     def result(self) -> Partial:
-        """Return the output and its log-sum-exp, which is None if the plan does not keep it.
+        """Return the output, and its log-sum-exp with `rest`, which are None if the plan does not keep them.
 
         Raises
         ------
@@ -125,14 +126,12 @@ class Tiler:
             If a task is missing. The message names its first tile.
         """
         self._results.check_complete()
-        rest = self._sums.total.rest if isinstance(self._sums, OutputSums) else None
-        return Partial(self._output.finish(), self._lse, rest)
+        return Partial(self._output.finish(), self._total.lse, self._total.rest)
 
     def _new_sums(self, is_in_place: bool) -> Sums:
         problem, merge = self._plan.problem, KERNELS[self._plan.setting.kernel].merge
         if is_in_place:
-            assert isinstance(self._output, ArrayOutput)
-            return OutputSums(merge, self._xp, Partial(self._output.array, self._lse))
+            return OutputSums(merge, self._xp, self._total)
         if self._plan.setting.is_spilled and not self._plan.setting.devices:
             path = getattr(self._output, "path", None)
             return FileSums(
@@ -199,10 +198,13 @@ class Tiler:
             if isinstance(partial.out, np.ndarray):
                 partial = partial.on_host()  # some engines return read-only arrays
             _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
-        if self._lse is not None and not isinstance(self._sums, OutputSums):
-            self._lse[(*((...,) if lead is None else lead), slice(rows.start, rows.stop))] = partial.lse
-        if not isinstance(self._sums, OutputSums) and not self._round_into_output(lead, rows, partial.out):
-            self._output.write(lead, rows.start, rows.stop, partial.out)
+        if not isinstance(self._sums, OutputSums):  # else the rows are in their place
+            place = (*((...,) if lead is None else lead), slice(rows.start, rows.stop))
+            for kept, numbers in ((self._total.lse, partial.lse), (self._total.rest, partial.rest)):
+                if kept is not None and numbers is not None:
+                    kept[place] = numbers
+            if not self._round_into_output(lead, rows, partial.out):
+                self._output.write(lead, rows.start, rows.stop, partial.out)
         if self._emit is not None:
             n_rows = len(rows) * prod(self._leading(heads))
             n_bytes = n_rows * self._plan.problem.value_width * _itemsize(self._output)

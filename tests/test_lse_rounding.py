@@ -129,6 +129,18 @@ def test_the_smallest_budget_holds(kernel: str, mask: Any) -> None:
     assert_close(got, wanted)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_many_rows_stay_within_their_allowance(dtype: str) -> None:
+    n_rows, memory = 300_000, 10 << 20
+    q, k, bias = np.zeros((1, n_rows, 1), dtype), np.zeros((1, 8, 1), dtype), np.full((1, 8), -1e30, dtype)
+    _, lse = cqs.attention(q, k, k, bias=bias, return_lse=True)
+    options: dict[str, Any] = {"softcap": None, "bias": bias, "score_mod": None, "engine": None, "memory": memory}
+    with traced():
+        rest = lse_rounding.rounding_errors(cqs.AttentionProblem.of(q, k, k), q, k, lse, **options)
+        assert tracemalloc.get_traced_memory()[1] <= lse_rounding.BYTES_PER_ROW * n_rows
+    np.testing.assert_allclose(rest, np.log(8), rtol=1e-6)
+
+
 @pytest.mark.skipif(missing() is not None, reason="needs Numba")
 @pytest.mark.parametrize(("dtype", "scale"), [("float32", 1.7e7), ("float32", 1.1e10), ("float64", 1.1e10)])
 @pytest.mark.parametrize("workers", [1, 7])

@@ -310,3 +310,16 @@ def test_an_output_of_the_wrong_shape_or_type_is_refused_before_anything_comes(s
         Tiler(planned(7), np.zeros(shape, np.float32))
     with pytest.raises(CQSError, match="`out` must be of type float32, got int32"):
         Tiler(planned(7), np.zeros((2, T, 4), np.int32))
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.parametrize("workers", [1, 7])
+def test_the_result_has_the_rounding_error_of_its_log_sum_exp(workers: int, dtype: str) -> None:
+    """Without it, a later merge would give the same weight to any number of keys."""
+    q, k, v = (np.full((1, T, 1), value, dtype) for value in (-32768, 32768, 1))
+    plan = Scheduler(workers).plan(AttentionProblem.of(q, k, v))
+    tiler, worker = Tiler(plan, np.empty_like(v)), Worker.of(plan, ArraySource(q, k, v))
+    for task in plan.tasks():
+        tiler.add(worker.run(task))
+    np.testing.assert_array_equal(tiler.result().lse, -(2.0**30))
+    np.testing.assert_allclose(tiler.result().rest, np.log(T), rtol=1e-6)
