@@ -206,7 +206,8 @@ def test_the_default_dtype_of_torch_does_not_matter(default: Any) -> None:
         out = attention(q, q, q)
     finally:
         torch.set_default_dtype(torch.float32)
-    assert torch.float32 in {x.dtype for x in out.grad_fn.saved_tensors[3:4]}
+    ((attending, _),) = out.grad_fn.next_functions  # before the output is rounded
+    assert attending.saved_tensors[0].dtype == torch.float32
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")  # used by torch itself

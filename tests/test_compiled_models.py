@@ -44,6 +44,16 @@ def test_compiled_functions_give_the_same(call: Callable[..., Any]) -> None:
     torch.testing.assert_close(compiled(q, k, v), 2 * call(q + 1, k, v))
 
 
+def test_nothing_inside_is_traced_if_the_compiler_skips_the_call() -> None:
+    """Compiled loops would get the addresses of arrays that the traced code has freed."""
+    from torch._dynamo.eval_frame import skip_code
+
+    is_traced = untraced(lambda x: (x + 1, torch.compiler.is_compiling()))
+    is_traced.__code__ = is_traced.__code__.replace()  # of its own, so that other functions are not skipped
+    skip_code(is_traced.__code__)
+    assert not torch.compile(is_traced, backend="eager")(torch.ones(1))[1]
+
+
 def test_versions_of_pytorch_that_cannot_compile_do_not_matter(monkeypatch: pytest.MonkeyPatch) -> None:
     twice = untraced(lambda x: 2 * x)
     for old in (ModuleType("torch"), SimpleNamespace(compiler=SimpleNamespace())):
@@ -153,12 +163,6 @@ def test_a_result_is_never_stored_in_a_graph() -> None:
     for trace in (torch.jit.trace, lambda function, x: make_fx(function)(x)):
         with pytest.raises(BackendError, match=r"`q` must not be traced.*cqs.autograd.attention"):
             trace(lambda x: x + cqs.attention(x, x, x), numbers(2, 30, 8).detach())
-
-
-@pytest.mark.parametrize("transform", ["grad", "vmap"])
-def test_transforms_of_functions_are_refused(transform: str) -> None:
-    with pytest.raises(BackendError, match=r"`torch.func`.*`torch.autograd.grad`"):
-        getattr(torch.func, transform)(lambda x: cqs.autograd.attention(x, x, x).sum())(numbers(3, 2, 30, 8))
 
 
 def test_autograd_notices_that_an_output_was_overwritten() -> None:

@@ -165,3 +165,19 @@ def test_a_traced_or_exported_model_computes_other_texts_and_padding() -> None:
     counts[1, 5:] = 0
     for found in (traced(other, counts), exported(other, counts)[0]):
         torch.testing.assert_close(found, model(other, counts)[0])
+
+
+def test_each_padded_text_has_its_own_gradients() -> None:
+    huggingface.register()
+    config = transformers.DistilBertConfig(vocab_size=50, dim=16, hidden_dim=16, n_layers=1, n_heads=2)
+    model = transformers.AutoModel.from_config(config, attn_implementation="cqs").eval().double()
+    texts, counts = torch.randint(50, (2, 1, 12)), (torch.arange(12) < torch.tensor([[[12]], [[5]]])).long()
+    weights = dict(model.named_parameters())
+
+    def loss(weights, text, count):
+        return torch.func.functional_call(model, weights, (text, count))[0].sin().sum()
+
+    found = torch.vmap(torch.func.grad(loss), (None, 0, 0))(weights, texts, counts)
+    for n in range(2):
+        expected = torch.autograd.grad(loss(weights, texts[n], counts[n]), list(weights.values()))
+        torch.testing.assert_close([x[n] for x in found.values()], list(expected))

@@ -110,9 +110,10 @@ def attention(
 
     Notes
     -----
-    Gradients are computed by `cqs.attention_backward`; see there for their cost. Second derivatives and `torch.func`
-    are not supported. `torch.compile` and `torch.export` get an operator, except with dropout, an `engine`, a
-    `score_mod`, or a mask of NumPy arrays or functions.
+    Gradients are computed by `cqs.attention_backward`; see there for their cost. Second derivatives and forward mode
+    are not supported. `grad`, `vjp`, `jacrev` and `vmap` of `torch.func` are, without dropout or `score_mod`; `vmap`
+    makes one call for each entry. `torch.compile` and `torch.export` get an operator, except with dropout, an `engine`,
+    a `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
@@ -127,11 +128,12 @@ def attention(
         if getattr(x, "requires_grad", False):
             remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
             raise OptionError.of(name, "be a number, which has no gradient", "a tensor that requires one", remedy)
-    if is_transformed_by_torch():
-        rule, remedy = "not be an argument of a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
-        raise BackendError.of("q", rule, "a call inside one, such as `grad` or `vmap`", remedy)
+    if is_transformed_by_torch() and (score_mod is not None or dropout_p):
+        name, got = ("dropout_p", dropout_p) if score_mod is None else ("score_mod", "a function")
+        rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
+        raise BackendError.of(name, rule, got, remedy)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
-    from cqs.autograd.function import Attention  # needs PyTorch
+    from cqs.autograd.function import Attention, Options  # needs PyTorch
 
     differentiable: Any = Attention
     q, k, v = in_autocast(q, k, v)
@@ -151,8 +153,8 @@ def attention(
     def attend(
         v: Array, mask: Mask | Array | None, sinks: Array | None, is_causal: bool = False
     ) -> tuple[Array, Array]:
-        options = {**common, "is_causal": is_causal}
-        arguments = (q, k, v, options, isinstance(bias, Relative), _unchanging(mask), sinks, numbers)
+        options = Options({**common, "is_causal": is_causal}, isinstance(bias, Relative))
+        arguments = (options, q, k, v, _unchanging(mask), sinks, numbers)
         captured = cast(Any, score_mod).function.tensors if leaves_of(score_mod) else ()
         out_and_lse: tuple[Array, Array] = differentiable.apply(*arguments, *captured)
         return out_and_lse

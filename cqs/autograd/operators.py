@@ -11,6 +11,7 @@ import torch
 
 from cqs.autograd.passes import Changing, backward, forward, refuse_derivative
 from cqs.backend.dlpack import in_autocast
+from cqs.backend.graphs import is_transformed_by_torch
 from cqs.masks import Mask, is_json, mask_from_dict
 from cqs.masks.conversion import is_causal_bias
 from cqs.scores import ALiBi, Relative
@@ -40,7 +41,6 @@ def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]
     """Compute the gradients of q, k and v, and those of sink logits and bias that are asked for."""
     *inputs, asks_sinks, asks_bias = arguments
     saved, changing, options = inputs[:5], *_read(*inputs[5:])
-    dout = dout.to(saved[0].dtype)
     gradients = backward(dout, dlse, tuple(saved), changing, options, asks_sinks=asks_sinks, asks_bias=asks_bias)
     return [x for x in gradients if x is not None]
 
@@ -117,6 +117,8 @@ def attend(
     are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
     are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
     if not (is_known and is_without and are_tensors and _is_plain(options)):
+        return None
+    if is_transformed_by_torch():  # `torch.func` cannot differentiate such operators
         return None
     q, k, v = in_autocast(q, k, v)
     whole: list[int] = []

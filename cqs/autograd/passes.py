@@ -77,7 +77,7 @@ def backward(
     import torch
 
     q, k, v, out, lse = (x.detach() for x in saved)
-    dout = torch.zeros_like(out) if dout is None else dout.detach()
+    dout = (torch.zeros_like(out) if dout is None else dout.detach()).to(q.dtype)
     dlse = None if dlse is None else dlse.detach()
     all_options = options | changing.options()
     sinks = all_options.pop("sink_logits")

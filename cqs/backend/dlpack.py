@@ -111,7 +111,7 @@ def _viewed(name: str, tensor: Array, view: Callable[[Array], Array]) -> Array:
         raise
     except (BufferError, TypeError, ValueError, RuntimeError) as error:  # a dtype or layout that only torch has
         got = f"{type(tensor).__name__} of {tensor.dtype}: {str(error).partition(chr(10))[0]}"
-        remedy = "convert it first; nested tensors and `torch.vmap` are not supported"
+        remedy = "convert it first; inside `torch.vmap`, call `cqs.autograd.attention`"
         raise BackendError.of(name, "be an array whose numbers can be read", got, remedy) from None
 
 

@@ -28,7 +28,9 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
             result = instead(*args, **kwargs)
             if result is not None:
                 return result
-        return compiler.disable(function)(*args, **kwargs) if is_compiling else function(*args, **kwargs)
+        # `torch.compile` may also have given up on this function, and still trace those that it calls
+        may_be_traced = is_compiling or (hasattr(compiler, "disable") and "torch._dynamo" in sys.modules)
+        return (compiler.disable(function) if may_be_traced else function)(*args, **kwargs)
 
     return cast(Function, call)
 

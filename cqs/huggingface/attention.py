@@ -9,7 +9,7 @@ import cqs.api
 import cqs.autograd
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import is_traced_by_torch
+from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
 from cqs.errors import BackendError, DTypeError, OptionError
 from cqs.huggingface.maps import implementations, record_map
@@ -112,7 +112,8 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
         arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]
-        if dropout > 0 or is_traced_by_torch() or (torch.is_grad_enabled() and any(x.requires_grad for x in arrays)):
+        has_gradients = torch.is_grad_enabled() and any(x.requires_grad for x in arrays)
+        if dropout > 0 or has_gradients or is_traced_by_torch() or is_transformed_by_torch():
             attend: Callable[..., tuple[Array, Array]] = partial(cqs.autograd.attention, dropout_p=dropout)
         else:
             attend = cqs.api.attention

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from cqs.backend.graphs import is_traced_by_torch
+from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.types import Array, Integers
@@ -31,7 +31,7 @@ def mask_of(
     Its attribute holds the actual mask: a rule if one is known, otherwise the boolean tensor that PyTorch would get.
     The arguments are those that `transformers` passes to `sdpa_mask`.
     """
-    if is_traced_by_torch():  # a graph needs operations on tensors
+    if is_traced_by_torch() or is_transformed_by_torch():  # which need operations on tensors
         sizes = {"q_length": q_length, "kv_length": kv_length, "q_offset": q_offset, "kv_offset": kv_offset}
         numbers: Array = import_module("transformers.masking_utils").eager_mask(**arguments | _UNSKIPPED | sizes)
         return numbers

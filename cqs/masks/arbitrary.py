@@ -239,4 +239,5 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         return np.asarray(array)
     except (TypeError, ValueError, RuntimeError) as error:
         got = f"{type(array).__name__}, {error}"
-        raise BackendError.of(name, "be an array that NumPy can read", got, "move it to the machine's memory") from None
+        remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
+        raise BackendError.of(name, "be an array that NumPy can read", got, remedy) from None

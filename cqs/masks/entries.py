@@ -52,7 +52,7 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
     if hasattr(values, "tolist"):  # arrays of most libraries
         try:
             values = values.tolist()
-        except TypeError:  # a JAX tracer
+        except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
             rule, remedy = "be numbers that are known", "give them as NumPy's, or a traced array of bool as the mask"
             raise OptionError.of(name, rule, type(values).__name__, remedy) from None
     if not isinstance(values, Iterable) or isinstance(values, str) or getattr(values, "ndim", 1) == 0:
