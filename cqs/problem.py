@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Self
+from zlib import crc32
 
 import numpy as np
 
@@ -14,8 +15,11 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.conversion import as_mask
 from cqs.types import Array, DType
+from cqs.units import shortened
 
 __all__ = ["DTYPES", "AttentionProblem", "bytes_of", "dtype_name"]
+
+_MOST_OF_MASK = 200  # characters in a signature
 
 
 class DTypeInfo(NamedTuple):
@@ -157,6 +161,18 @@ class AttentionProblem:
     def n_pairs(self) -> int:
         """The number of visible (query, key) pairs, summed over the batch entries and heads with masks of their own."""
         return self.mask.count(range(self.n_queries), range(self.n_keys))
+
+    @property
+    def signature(self) -> str:
+        """A short text that differs between problems, and is the same in every process.
+
+        Masks with arrays or functions are only told apart by their types.
+        """
+        mask = repr(self.mask) if is_json(self.mask) else type(self.mask).__name__
+        if len(mask) > _MOST_OF_MASK:
+            mask = f"{shortened(mask, _MOST_OF_MASK)} with the checksum {crc32(mask.encode()):08x}"
+        q, _, v = self.input_shapes.values()
+        return f"q {q}, v {v}, {self.dtype}, scale {self.scale!r}, {mask}"
 
     def flops(self, n_pairs: int) -> int:
         """Return the floating-point operations of both matrix products, for pairs counted as in `n_pairs`."""

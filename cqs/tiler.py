@@ -73,7 +73,7 @@ class Tiler:
             like = np.empty(0)
         xp = namespace_of(out=like)
         dtype = dtype_of(xp, problem.accumulator_dtype)
-        self._plan = plan
+        self._plan, self._signature = plan, problem.signature
         self._xp = xp
         self._dtype = dtype
         wide = problem.accumulator_dtype
@@ -95,8 +95,9 @@ class Tiler:
         ------
         TileError
             If this is not a `TaskResult`, the task does not belong to the plan, its tiles are not those of the plan, it
-            was added before, its result has the wrong shape, or it was computed without the changes of scores (softcap,
-            bias, `score_mod`) that the plan was made with. Also if merging an earlier result failed, or after `close`.
+            was added before, its result has the wrong shape, or it was computed with another scale or mask, or without
+            the changes of scores (softcap, bias, `score_mod`) that the plan was made with. Also if merging an earlier
+            result failed, or after `close`. See `AttentionProblem.signature` for which masks are told apart.
         DTypeError
             If a partial result is not in the accumulators' dtype, and would lose digits unnoticed.
         OutputError
@@ -228,6 +229,9 @@ class Tiler:
     def _check(self, result: TaskResult) -> None:
         """Reject results that were computed in another way than planned, or have the wrong shapes or dtypes."""
         task = result.task
+        if result.signature not in (None, self._signature):
+            fault = f"task {task.index} was computed for {result.signature}, and planned for {self._signature}"
+            raise TileError(f"{fault}; run it by `Worker.of` this plan")
         if result.changes_scores is not self._plan.setting.changes_scores:
             computed, planned = ("with", "without") if result.changes_scores else ("without", "with")
             fault = f"task {task.index} was computed {computed} a change of scores, and planned {planned}"

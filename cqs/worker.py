@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Self
 
 from cqs.backend.arrays import plain_arithmetic
@@ -38,12 +38,15 @@ class TaskResult:
         Events of the task, if the worker recorded them instead of emitting them.
     changes_scores : bool
         Whether a softcap, bias or `score_mod` changed the scores. It must match the plan.
+    signature : str, optional
+        `AttentionProblem.signature` of the worker's problem. It must match the plan, if it is given.
     """
 
     task: Task
     partials: tuple[Partial, ...]
     events: tuple[Event, ...] = ()
     changes_scores: bool = False
+    signature: str | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -75,6 +78,7 @@ class Worker:
     grain: Grain = Grain()  # noqa: RUF009  # frozen
     emit: Emit = None
     records: bool = False
+    _signature: str = field(init=False, repr=False)  # long masks take too long to describe for each task
 
     def __post_init__(self) -> None:
         if not isinstance(self.problem, AttentionProblem):
@@ -89,6 +93,7 @@ class Worker:
             remedy = "give the function of a kernel, as in `KERNELS['reference'].attend`"
             raise OptionError.of("attend", "be a function", type(self.attend).__name__, remedy)
         check_listener("emit", self.emit)
+        object.__setattr__(self, "_signature", self.problem.signature)
 
     @classmethod
     def of(cls, plan: Plan, source: Source, scores: Scores | None = None, emit: Emit = None) -> Self:
@@ -142,7 +147,7 @@ class Worker:
         with listening as (emit, events), plain_arithmetic(), single_threaded_blas():  # whatever the caller's settings
             computation = Computation(self.problem, self.attend, self.scores, self.grain, self.source, threads, emit)
             partials = computation.partials(task, feed or Direct(self.source, emit))
-        return TaskResult(task, partials, tuple(events), self.scores is not None)
+        return TaskResult(task, partials, tuple(events), self.scores is not None, self._signature)
 
     def _check_task(self, task: Task) -> None:
         """Refuse a task that needs tokens which the problem does not have."""
@@ -162,12 +167,13 @@ class Worker:
         """
         tiles = [tile for part in parts for tile in part.task.tiles]
         is_ours = all((part.task.index, part.task.heads) == (task.index, task.heads) for part in parts)
+        is_ours &= all(part.signature in (None, self._signature) for part in parts)
         if not is_ours or _corners(tiles) != _corners(task.tiles):
             rule, remedy = "be all parts that `cqs.divide` made of the task, each once", "run those that are missing"
             raise TileError.of("parts", rule, f"{len(parts)} that do not make up task {task.index}", remedy)
         with plain_arithmetic():
             partials = joined(task, [(part.task, part.partials) for part in parts])
-        return TaskResult(task, partials, changes_scores=self.scores is not None)
+        return TaskResult(task, partials, changes_scores=self.scores is not None, signature=self._signature)
 
 
 def _corners(tiles: Iterable[Tile]) -> dict[tuple[int, int], int]:

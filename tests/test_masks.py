@@ -208,7 +208,9 @@ def test_an_offset_that_is_no_whole_number_is_refused(offset) -> None:
 
 @given(mask=masks)
 def test_a_mask_written_as_json_comes_back_equal(mask: Mask) -> None:
-    assert mask_from_dict(json.loads(json.dumps(mask.to_dict()))) == mask
+    again = mask_from_dict(json.loads(json.dumps(mask.to_dict())))
+    assert again == mask
+    assert repr(again) == repr(mask)  # by which the Tiler knows results of its plan
 
 
 def test_every_rule_can_be_read_from_json() -> None:

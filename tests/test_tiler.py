@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cqs.errors import CQSError, DTypeError, TileError
 from cqs.kernels import KERNELS
-from cqs.masks import Causal, NoMask
+from cqs.masks import Causal, Documents, NoMask
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Plan, Scheduler, Strip, Task
@@ -323,3 +323,19 @@ def test_the_result_has_the_rounding_error_of_its_log_sum_exp(workers: int, dtyp
         tiler.add(worker.run(task))
     np.testing.assert_array_equal(tiler.result().lse, -(2.0**30))
     np.testing.assert_allclose(tiler.result().rest, np.log(T), rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        ({}, {"scale": 1.0}),
+        ({"mask": Causal()}, {"mask": Causal(1)}),
+        ({"mask": np.ones((T, T), bool) ^ np.eye(T, dtype=bool)}, {}),
+        ({"mask": Documents([0] * 99 + [30, 30] + [0] * 99)}, {"mask": Documents([0] * 99 + [31, 29] + [0] * 99)}),
+    ],
+)
+def test_a_result_of_another_scale_or_mask_is_refused(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
+    plan, other = (Scheduler(1).plan(AttentionProblem.of(*arrays(), **options)) for options in (ours, theirs))
+    worker = Worker.of(other, ArraySource(*arrays()))
+    with pytest.raises(TileError, match=r"task 0 was computed for q \(2, 60, 6\).*and planned for"):
+        Tiler(plan, np.empty((2, T, 4), np.float32)).add(worker.run(plan.task(0)))

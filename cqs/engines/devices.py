@@ -165,21 +165,20 @@ def _returned(results: Iterator[TaskResult], session: Session, dtype: DType) -> 
 class _Return:
     """A result that is being downloaded from a device."""
 
-    task: Task
+    emptied: TaskResult  # without its partials
     downloads: tuple[tuple[Download, ...], ...]  # for each partial: out, lse and, if present, rest
-    changes_scores: bool
 
     @classmethod
     def of(cls, result: TaskResult, session: Session, dtype: DType) -> "_Return":
         astype = session.xp.astype
         parts = ((astype(p.out, dtype, copy=False), p.lse, p.rest) for p in result.partials)
         downloads = tuple(tuple(session.download(x) for x in part if x is not None) for part in parts)
-        return cls(result.task, downloads, result.changes_scores)
+        return cls(replace(result, partials=()), downloads)
 
     def result(self) -> TaskResult:
         """Wait for the download, and return the result."""
         partials = tuple(Partial(*(download.result() for download in downloads)) for downloads in self.downloads)
-        return TaskResult(self.task, partials, changes_scores=self.changes_scores)
+        return replace(self.emptied, partials=partials)
 
 
 class _Drawn:

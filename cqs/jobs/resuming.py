@@ -156,7 +156,8 @@ class _KeepingWorker(Worker):
     def saving(cls, worker: Worker, place: _Results, plan: Plan) -> "_KeepingWorker":
         """Return a copy of a worker that also saves its results."""
         tasks = _PlannedTasks(place.manifest.key, plan)
-        return cls(**{field.name: getattr(worker, field.name) for field in fields(Worker)}, place=place, tasks=tasks)
+        arguments = {field.name: getattr(worker, field.name) for field in fields(Worker) if field.init}
+        return cls(**arguments, place=place, tasks=tasks)
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> TaskResult:
         """Compute a task, and save its result."""

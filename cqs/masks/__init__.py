@@ -44,8 +44,10 @@ _KINDS: dict[str, type[Mask]] = {
 
 def is_json(mask: Mask) -> bool:
     """Return whether `Mask.to_dict` gives plain JSON values, which `mask_from_dict` reads. Arrays are not."""
-    parts = [getattr(mask, field.name) for field in fields(mask)]  # type: ignore[arg-type]  # each mask is a dataclass
-    return type(mask).__name__ in _KINDS and all(is_json(part) for part in parts if isinstance(part, Mask))
+    if type(mask).__name__ not in _KINDS:
+        return False
+    parts = [getattr(mask, field.name) for field in fields(mask)]  # type: ignore[arg-type]  # each kind is a dataclass
+    return all(is_json(part) for part in parts if isinstance(part, Mask))
 
 
 def mask_from_dict(values: dict[str, Any]) -> Mask:
