@@ -262,3 +262,31 @@ def test_a_path_may_look_like_a_chain_of_addresses(tmp_path: Path) -> None:
     path.parent.mkdir()
     out = cqs.attention(X, X, X, out=path)
     assert np.array_equal(cqs.attention(path, X, X), cqs.attention(out[...], X, X))
+
+
+def test_another_process_reads_the_array_that_a_relative_path_means_here(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for folder, x in (("here", X), ("there", -X)):
+        stored(tmp_path / folder / "x.zarr", x)
+    monkeypatch.chdir(tmp_path / "here")
+    sent = pickle.dumps(ZarrInput.of(zarr.open_array("x.zarr", mode="r"), "q"))
+    monkeypatch.chdir(tmp_path / "there")
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, X.shape[-2]), X)
+
+
+def test_a_zip_file_that_is_open_for_writing_is_not_sent_to_a_process_that_would_empty_it(tmp_path: Path) -> None:
+    with zarr.storage.ZipStore(tmp_path / "x.zip", mode="w") as store:
+        opened = ZarrInput.of(zarr.create_array(store, data=X), "q")
+        with pytest.raises(SourceError, match=r"`q` must be readable in other processes.*mode 'r'"):
+            pickle.dumps(opened)
+
+
+@needs_unix
+def test_chunks_behind_a_link_are_part_of_the_fingerprint(tmp_path: Path) -> None:
+    array = stored(tmp_path / "x.zarr")
+    (tmp_path / "x.zarr" / "c").symlink_to((tmp_path / "x.zarr" / "c").rename(tmp_path / "large disk"))
+    before = ZarrInput.of(array, "q").files()
+    array[...] = 1
+    assert ZarrInput.of(array, "q").files() != before
+    assert (ZarrInput.of(array, "q").read(None, 0, 1) == 1).all()

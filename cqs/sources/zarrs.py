@@ -7,6 +7,7 @@ import hashlib
 import io
 import os
 import platform
+from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -248,7 +249,7 @@ class ZarrInput(OnDisk):
         if directory is None:
             return None
         hasher = hashlib.sha256()
-        for folder, inner, names in os.walk(directory):
+        for folder, inner, names in os.walk(directory, followlinks=True):
             inner.sort()  # the order in which they are walked
             for name in sorted(names):
                 path = Path(folder, name)
@@ -262,7 +263,7 @@ class ZarrInput(OnDisk):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
-        return type(self), (self.array, self.name, self.layout, self._newest)
+        return type(self), (_to_send(self.array, self.name), self.name, self.layout, self._newest)
 
     def _since(self) -> None:
         directory = directory_of(self.array)
@@ -290,6 +291,27 @@ class ZarrInput(OnDisk):
                 raise SourceError(f"`{self.name}` changed while it was read: {change}; run again when it is complete")
 
 
+def _to_send(array: Any, name: str) -> Any:
+    """Return an array that reads the same files in a process with another working directory.
+
+    Raises
+    ------
+    SourceError
+        If it is in a ZIP file that is open for writing, which Zarr would empty by opening it there again.
+    """
+    is_zip = isinstance(array.store, import_zarr().storage.ZipStore)
+    if is_zip and not array.store.read_only:
+        rule, got = "be readable in other processes", "a ZIP file that is open for writing"
+        raise SourceError.of(name, rule, got, "close it, and open it with mode 'r'")
+    attribute = "path" if is_zip else "root"
+    place = getattr(array.store, attribute, None)
+    if not isinstance(place, Path) or place.is_absolute():
+        return array
+    array = deepcopy(array)
+    setattr(array.store, attribute, place.absolute())
+    return array
+
+
 def read_again(array: Any) -> Any:
     """Open an array again, because its group may have been opened with older metadata."""
     try:
@@ -299,7 +321,7 @@ def read_again(array: Any) -> Any:
 
 
 def _mtimes(directory: Path) -> Any:
-    for folder, _, names in os.walk(directory):
+    for folder, _, names in os.walk(directory, followlinks=True):
         yield from map(_mtime, (folder, *(os.path.join(folder, name) for name in names)))
 
 
