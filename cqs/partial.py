@@ -185,13 +185,15 @@ def merge_weights(xp: Namespace, a: LogSum, b: LogSum) -> tuple[Array, Array, Lo
     # where neither side saw a key, top is -inf, and -inf - -inf would be NaN: subtract the lowest finite number instead
     shift = xp.maximum(top, xp.full_like(top, limits.min))
     above_a, above_b = (x.lse - shift if x.rest is None else (x.lse - shift) + x.rest for x in (a, b))
-    rest = xp.maximum(above_a, above_b)
+    # at ties, `maximum` and `minimum` would give each side half of the derivative
+    is_a_larger = above_a > above_b
+    rest = xp.where(is_a_larger, above_a, above_b)
     rest = xp.maximum(rest, xp.full_like(top, limits.min * limits.eps / 4))  # finite, and below any rest
     weight_a, weight_b = xp.exp(above_a - rest), xp.exp(above_b - rest)
     del above_a, above_b  # these may be as large as all log-sum-exps of a task
-    growth = xp.log1p(xp.minimum(weight_a, weight_b))
+    growth = xp.log1p(xp.where(is_a_larger, weight_b, weight_a))
     divisor = weight_a + weight_b  # in [1, 2], or 0 where no key was seen, or NaN
-    divisor = xp.maximum(divisor, xp.ones_like(divisor))
+    divisor = xp.where(divisor < 1, xp.ones_like(divisor), divisor)
     weight_a = weight_a / divisor
     weight_b = weight_b / divisor
     del divisor

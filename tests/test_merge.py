@@ -202,3 +202,16 @@ def test_attending_to_joined_keys_is_merging_what_attends_to_each(kernel: str, n
     merged = merge(attend(q, [first], scale=0.4), attend(q, [second], scale=0.4))
     np.testing.assert_allclose(merged.out, joined.out, rtol=1e-13, atol=1e-14)
     np.testing.assert_allclose(merged.lse, joined.lse, rtol=1e-14, atol=1e-14)
+
+
+@pytest.mark.parametrize("gap", [0.0, 5.0, 17.0, 25.0])
+def test_derivatives_are_right_for_equal_and_for_distant_log_sum_exps(gap: float) -> None:
+    torch = pytest.importorskip("torch")
+    low, ones = torch.full((1, 1), -gap, requires_grad=True), torch.ones(1, 1, 1)
+    merged = merge(Partial(ones, torch.zeros(1, 1)), Partial(0 * ones, low))
+    (of_out,) = torch.autograd.grad(merged.out.sum(), low, retain_graph=True)
+    (of_lse,) = torch.autograd.grad(merged.lse.sum(), low, create_graph=True)
+    (second,) = torch.autograd.grad(of_lse.sum(), low)
+    weight = 1 / (1 + np.exp(gap))
+    expected = -weight * (1 - weight), weight, weight * (1 - weight)
+    np.testing.assert_allclose([x.item() for x in (of_out, of_lse, second)], expected, rtol=1e-6)
