@@ -29,7 +29,7 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
             if result is not None:
                 return result
         # `torch.compile` may also have given up on this function, and still trace those that it calls
-        may_be_traced = is_compiling or (hasattr(compiler, "disable") and "torch._dynamo" in sys.modules)
+        may_be_traced = is_compiling or (hasattr(compiler, "disable") and _is_compiler_imported())
         return (compiler.disable(function) if may_be_traced else function)(*args, **kwargs)
 
     return cast(Function, call)
@@ -55,6 +55,11 @@ def _find() -> Any:
     global _torch
     _torch = sys.modules.get("torch")
     return _torch
+
+
+def _is_compiler_imported() -> bool:
+    """Whether PyTorch has imported its compiler. `hasattr` would import it."""
+    return "_dynamo" in getattr(sys.modules.get("torch"), "__dict__", ())
 
 
 def _is_recorded(torch: Any) -> bool:
