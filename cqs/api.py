@@ -191,7 +191,7 @@ def attention(
         pairs first. What they return for others is checked when they are called.
     SourceError, OutputError
         If a file is damaged, changes during the run, or cannot be written. No output that looks complete is left
-        behind.
+        behind. Changes of memory maps, and of h5py files that are open for writing, are not noticed.
 
     Notes
     -----

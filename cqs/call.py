@@ -27,7 +27,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.sources import InputSource, Output, Target, like_of, open_inputs, open_output, refuse_overlap
-from cqs.sources.overlap import is_in
+from cqs.sources.overlap import is_in, refuse_mapped
 from cqs.types import Array
 from cqs.units import format_bytes, parse_bytes
 
@@ -132,8 +132,7 @@ def prepare_call(
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
         logits = None if sink_logits is None else checked_sink_logits(sink_logits, problem, like=like)
         target = open_output(out, problem, source)
-        if target.kind == "given":
-            _refuse_overlaps(out, problem, bias)
+        _refuse_overlaps(out, target, problem, bias)
         on_gpu = backend == "cupy" or devices is not None
         options = Setting(
             output=target.kind, output_dtype=target.dtype, keeps_lse=return_lse, keeps_results=job is not None,
@@ -175,12 +174,15 @@ def _check_memory(plan: Plan) -> None:
     raise BudgetError.of("memory", rule, "None", remedy)
 
 
-def _refuse_overlaps(out: Array, problem: AttentionProblem, bias: Array | ALiBi | Relative | None) -> None:
-    """Refuse an output that shares memory with a mask or bias, which are read while it is written."""
-    for array in problem.mask.arrays:
-        refuse_overlap(out, mask=array)
-    if bias is not None and not isinstance(bias, ALiBi):
-        refuse_overlap(out, bias=numbers_of(bias))
+def _refuse_overlaps(
+    out: Any, target: Target, problem: AttentionProblem, bias: Array | ALiBi | Relative | None
+) -> None:
+    """Refuse an output that shares memory or a file with a mask or bias, which are read while it is written."""
+    of_bias = [] if bias is None or isinstance(bias, ALiBi) else [("bias", numbers_of(bias))]
+    for name, array in [*(("mask", x) for x in problem.mask.arrays), *of_bias] if out is not None else ():
+        if target.kind == "given":
+            refuse_overlap(out, **{name: array})
+        refuse_mapped(out, name, array)
 
 
 def _check_keeping(job: Job, engine: Engine, out: Any) -> None:

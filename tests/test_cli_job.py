@@ -107,3 +107,22 @@ def test_an_interrupted_job_says_how_to_go_on(tmp_path: Path) -> None:
     assert process.returncode == 128 + signal.SIGTERM
     assert b"results in run.job are safe: run the same command again to resume" in err
     assert 0 < len(kept(job)) < 91
+
+
+@pytest.mark.parametrize("name", ["v.npy", "bias.npy"])
+def test_no_result_of_a_mapped_file_that_has_changed_is_kept(
+    cli: Run, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    np.save("v.npy", np.asfortranarray(np.load("v.npy")))
+    np.save("bias.npy", np.zeros((1, 300), np.float32))
+    os.utime(name, (0, 0))  # the clock of files is coarse
+
+    def change(*_: object) -> None:
+        with open(name, "r+b") as file:
+            file.seek(-4, os.SEEK_END)
+            file.write(np.float32(5).tobytes())
+
+    monkeypatch.setattr("cqs.cli.run.load_kernel", change)
+    code, _, err = cli(f"{RUN} --bias bias.npy --workers 7 --job run.job -o out.npy")
+    assert (code, kept(Path("run.job"))) == (2, [])
+    assert f"{name} changed while it was read" in " ".join(err.split())

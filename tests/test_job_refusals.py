@@ -1,6 +1,7 @@
 """Jobs: calls with other arguments are refused."""
 
 import os
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -271,3 +272,20 @@ def test_a_file_that_is_rewritten_through_a_memory_map_is_another_input(tmp_path
     os.utime(path, ns=(times.st_atime_ns, times.st_mtime_ns))  # as on file systems that do not notice the write
     with pytest.raises(OptionError, match="`job` must be of this call: it was started with another `q`"):
         cqs.attention(path, path, path, **call)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems set the time of a mapped file when they like")
+def test_one_token_that_is_written_through_an_open_memory_map_is_noticed(tmp_path: Path) -> None:
+    path = tmp_path / "x.npy"
+    x = np.lib.format.open_memmap(path, "w+", np.float32, (2, 600, 4))
+    x[...] = 2
+    x.flush()
+    os.utime(path, (0, 0))
+    x[...] = 1  # from now on, the system does not notice writes to these pages
+    if path.stat().st_mtime == 0:
+        pytest.skip("this file system has no disk, and never notices")
+    os.utime(path, (0, 0))
+    cqs.attention(path, path, path, job=tmp_path / "job")
+    x[:, 5] = 100
+    with pytest.raises(OptionError, match="started with another `q`"):
+        cqs.attention(path, path, path, job=tmp_path / "job")

@@ -371,3 +371,15 @@ def test_a_file_that_another_machine_has_replaced(tmp_path: Path, monkeypatch: p
     with pytest.raises(OutputError, match="was removed or replaced"):
         output.finish()
     assert unfinished.read_bytes() == b"another run's"
+
+
+@pytest.mark.parametrize("name", ["mask", "bias"])
+@pytest.mark.parametrize("is_path", [True, False])
+def test_the_file_of_a_mask_or_bias_is_no_output(tmp_path: Path, name: str, is_path: bool) -> None:
+    path = tmp_path / "x.npy"
+    np.save(path, X)
+    numbers = np.load(path, mmap_mode="r").reshape(1, -1)[:, :50]
+    option = {name: numbers.view(bool)[:, :50] if name == "mask" else numbers}
+    with pytest.raises(OptionError, match=f"`out` must not be an input: `{name}`"):
+        cqs.attention(X, X, X, out=path if is_path else np.load(path, mmap_mode="r+"), **option)
+    np.testing.assert_array_equal(np.load(path), X)

@@ -5,7 +5,8 @@ import os
 import pickle
 import zipfile
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -13,10 +14,19 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OptionError
-from cqs.sources.files import output_path, refuse_pipe, unfinished_of
+from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, unfinished_of
 from cqs.sources.overlap import is_in
 
-__all__ = ["FileInput", "check_output", "input_of", "inputs_of", "read_array", "refuse_missing", "refuse_unfinished"]
+__all__ = [
+    "FileInput",
+    "MappedFiles",
+    "check_output",
+    "input_of",
+    "inputs_of",
+    "read_array",
+    "refuse_missing",
+    "refuse_unfinished",
+]
 
 FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
@@ -83,6 +93,21 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
     except _UNREADABLE as error:
         raise _unreadable(path, "a complete .npy file of numbers", error) from None
     return array.view(np.ndarray)
+
+
+class MappedFiles:
+    """Files that are mapped into memory, whose changes `cqs.attention` cannot notice. Make this before mapping them."""
+
+    def __init__(self, paths: Iterable[str | None]) -> None:
+        self._stamps = {path: Stamp.of(path) for path in paths if path is not None and os.path.isfile(path)}
+
+    def check(self) -> None:
+        """Raise `SourceError` if a file was written to. One that was removed or replaced keeps its numbers."""
+        for path, stamp in self._stamps.items():
+            with suppress(FileNotFoundError):
+                now = Stamp.of(path)
+                if now != stamp and now.inode == stamp.inode:
+                    raise changed_error(path, stamp.difference(now))
 
 
 def refuse_missing(paths: Sequence[str], output: str | None = None) -> None:

@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
-from cqs.cli.files import FileInput, check_output, inputs_of, refuse_missing
+from cqs.cli.files import FileInput, MappedFiles, check_output, inputs_of, refuse_missing
 from cqs.cli.interrupts import ending_at_once
 from cqs.cli.job import progress_of
 from cqs.cli.loading import load_kernel
@@ -20,7 +20,7 @@ from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_
 from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
 from cqs.errors import OptionError
-from cqs.events import Event
+from cqs.events import Event, TaskDone
 from cqs.kernels import KERNELS
 from cqs.progress import run_bar
 from cqs.schedule import Plan
@@ -78,6 +78,7 @@ def command(args: Arguments) -> int:
     _check_what_is_written(args)
     refuse_missing(args.files)
     targets = _targets(args)
+    mapped = MappedFiles([args.mask, args.bias, *(args.files if len(args.files) == 3 else ())])
     inputs = inputs_of(args.files)
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
@@ -87,6 +88,8 @@ def command(args: Arguments) -> int:
         trace = files.enter_context(TraceFile(targets["trace"])) if "trace" in targets else None
 
         def tell(event: Event) -> None:
+            if isinstance(event, TaskDone):  # before its result is saved or merged
+                mapped.check()
             counts(event)
             if trace is not None:
                 trace(event)

@@ -90,6 +90,7 @@ def contents_of(x: Input) -> str:
 def file_of(x: Input) -> dict[str, Any] | None:
     """Return a fingerprint of the files of a `.npy` or Zarr input, without reading all data. None for other inputs."""
     if type(x) is NpyInput:  # not a subclass, which may read the file differently
+        x.settle()
         return {"path": os.path.realpath(x.path), "rows": _hash_of_some_rows(x)} | x.stamp._asdict()
     return x.files() if type(x) is ZarrInput else None
 

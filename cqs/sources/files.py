@@ -14,10 +14,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from cqs.errors import OptionError, OutputError
+from cqs.errors import OptionError, OutputError, SourceError
 
 __all__ = [
     "Stamp",
+    "changed_error",
     "discard",
     "hold",
     "is_full",
@@ -67,6 +68,11 @@ class Stamp(NamedTuple):
         if self.size != later.size:
             return f"it had {self.size} bytes and has {later.size}"
         return "it was replaced" if self.inode != later.inode else "it was written to"
+
+
+def changed_error(path: str, change: str) -> SourceError:
+    """Return the error for an input that has changed in this way."""
+    return SourceError(f"{path} changed while it was read: {change}; run again when it is complete")
 
 
 def is_full(error: OSError) -> bool:

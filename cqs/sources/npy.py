@@ -6,7 +6,9 @@ truncated file would kill the process.
 
 import os
 import platform
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
@@ -19,7 +21,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
 from cqs.errors import SourceError
-from cqs.sources.files import Stamp, read_at
+from cqs.sources.files import Stamp, changed_error, read_at
 from cqs.sources.on_disk import native
 from cqs.types import HeadIndex
 from cqs.units import format_bytes
@@ -89,8 +91,17 @@ class NpyInput:
             self._read_into(flat[i * size : (i + 1) * size], self._offset + (matrix * n_tokens + start) * row_bytes)
         stamp = Stamp.of(self._file.fileno())
         if stamp != self.stamp:
-            raise _changed(self.path, self.stamp.difference(stamp))
+            raise changed_error(self.path, self.stamp.difference(stamp))
         return rows if self._is_native else rows.byteswap(inplace=True)
+
+    def settle(self) -> None:
+        """Make later writes through a memory map change the time of the file, where that is possible.
+
+        Linux sets the time when a page is first written to after it was last saved, so this saves all pages.
+        """
+        if sys.platform == "linux":
+            with suppress(OSError):  # not every file system can
+                os.fsync(self._file.fileno())
 
     def close(self) -> None:
         """Close the file."""
@@ -112,7 +123,7 @@ class NpyInput:
             except OSError as error:
                 raise SourceError(f"{self.path} cannot be read: {error.strerror}; check the disk") from None
             if n == 0:
-                raise _changed(self.path, "it was cut off")
+                raise changed_error(self.path, "it was cut off")
             buffer, offset = buffer[n:], offset + n
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -142,17 +153,13 @@ class _Elsewhere:
         """Do nothing: the file stays open for the next task."""
 
 
-def _changed(path: str, change: str) -> SourceError:
-    return SourceError(f"{path} changed while it was read: {change}; run again when it is complete")
-
-
 @lru_cache(maxsize=8)  # a process opens the file once, not for each task
 def _reopened(path: str, stamp: Stamp) -> NpyInput:
     """Open a file in another process."""
     opened = NpyInput(path)
     if opened.stamp[:2] != stamp[:2]:  # the inode of a copy differs
         opened.close()
-        raise _changed(path, stamp.difference(opened.stamp))
+        raise changed_error(path, stamp.difference(opened.stamp))
     return opened
 
 

@@ -14,7 +14,7 @@ from cqs.sources.slices import file_of
 from cqs.sources.source import InputSource
 from cqs.sources.zarrs import directory_of
 
-__all__ = ["is_in", "refuse_shared"]
+__all__ = ["is_in", "refuse_mapped", "refuse_shared"]
 
 
 def refuse_shared(out: Any, source: InputSource) -> None:
@@ -39,8 +39,22 @@ def refuse_shared(out: Any, source: InputSource) -> None:
             continue  # separate parts of the same file are fine
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else _places_of(array)
         if _is_same(out, array) or any(is_in(place, target) for place in input_places for target in places):
-            rule = f"not be an input: `{name}` is still read while it is written"
-            raise OptionError.of("out", rule, str(places[0] if places else out), "write to another file")
+            raise _shared(name, places[0] if places else out)
+
+
+def refuse_mapped(out: Any, name: str, array: Any) -> None:
+    """Refuse an output whose file an array of this name, such as a mask, is a memory map of. See `refuse_shared`."""
+    mapped = _mapped(array)
+    if mapped is None:
+        return
+    is_path = isinstance(out, (str, os.PathLike))
+    if is_in(Path(mapped.filename), Path(out)) if is_path else _share_bytes(out, array):
+        raise _shared(name, mapped.filename)
+
+
+def _shared(name: str, place: object) -> OptionError:
+    rule = f"not be an input: `{name}` is still read while it is written"
+    return OptionError.of("out", rule, str(place), "write to another file")
 
 
 def _places_of(array: Any) -> list[Path]:
