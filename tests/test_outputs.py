@@ -373,6 +373,11 @@ def test_a_file_that_another_machine_has_replaced(tmp_path: Path, monkeypatch: p
     assert unfinished.read_bytes() == b"another run's"
 
 
+def test_a_path_into_a_zarr_group_is_refused_with_what_to_give(tmp_path: Path) -> None:
+    with pytest.raises(OptionError, match="member of a Zarr group, give an array"):
+        cqs.attention(X, X, X, out=tmp_path / "group.zarr" / "out")
+
+
 @pytest.mark.parametrize("name", ["mask", "bias"])
 @pytest.mark.parametrize("is_path", [True, False])
 def test_the_file_of_a_mask_or_bias_is_no_output(tmp_path: Path, name: str, is_path: bool) -> None:

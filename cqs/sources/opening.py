@@ -175,6 +175,9 @@ def _written(output: Output, problem: AttentionProblem, source: InputSource, beg
 def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Target:
     _check_library(source)
     kinds: dict[str, type[NpyOutput] | type[ZarrFileOutput]] = {".npy": NpyOutput, ".zarr": ZarrFileOutput}
+    if Path(path).suffix not in kinds and is_zarr_path(path) and not os.path.isdir(path):
+        remedy = "for a member of a Zarr group, give an array, as made by `group.create_array`"
+        raise OptionError.of("out", "end in .npy or .zarr", os.fspath(path), remedy)
     target = output_path("out", path, tuple(kinds))
     kind = kinds[target.suffix]
     if kind is ZarrFileOutput and target.exists() and not is_array(target):
