@@ -79,6 +79,29 @@ def test_results_keep_their_shape_and_dtype(n_samples: int) -> None:
     assert (out.dtype, dq.dtype, lse.dtype) == (x.dtype, x.dtype, torch.float32)
 
 
+@pytest.mark.parametrize("randomness", ["same", "different"])
+def test_dropout_follows_the_randomness_of_vmap(randomness: str) -> None:
+    q, mask = numbers(2, N, 4), torch.ones(N, N, dtype=torch.bool).tril()
+
+    def summed(v: Any, mask: Any) -> Any:  # with these values, the output is the weights after dropout
+        weights = attention(q, q, v, mask=mask, dropout_p=0.5)
+        return weights.sum(), weights
+
+    values = torch.eye(N, dtype=q.dtype).expand(3, 2, N, N)
+    mapped = torch.vmap(func.grad(summed, has_aux=True), randomness=randomness)
+    dv, weights = mapped(values, mask.expand(3, N, N))
+    torch.testing.assert_close(weights, 2 * formula(q, q, values, mask=mask) * (weights > 0))
+    torch.testing.assert_close(dv, weights.mT @ torch.ones_like(weights))
+    assert torch.equal(weights[0], weights[1]) is (randomness == "same")
+
+
+def test_dropout_recovers_rounding_errors_inside_transforms() -> None:
+    own = partial(itself, bias=torch.full((N, N), -1e9), dropout_p=0.3, seed=1)
+    samples = numbers(2, 2, N, 4).float().requires_grad_()
+    (expected,) = torch.autograd.grad(sum(map(own, samples)), samples)
+    torch.testing.assert_close(torch.vmap(func.grad(own))(samples), expected)
+
+
 def test_autograd_goes_through_vmap() -> None:
     x = numbers(3, 2, N, 4).requires_grad_()
     torch.testing.assert_close(*(torch.autograd.grad(loss(torch.vmap(f))(x, x, x), x) for f in (attention, formula)))
@@ -107,7 +130,6 @@ def itself(x: Any, **options: Any) -> Any:
 
 
 REFUSED: dict[str, Callable[[Any], Any]] = {
-    "`dropout_p` must be left out inside": func.grad(partial(itself, dropout_p=0.1)),
     "`score_mod` must be left out inside": func.grad(partial(itself, score_mod=lambda score, b, h, i, j: score)),
     "reverse mode.*jacrev": func.jacfwd(itself),
     "reverse mode.*hessian": func.hessian(itself),

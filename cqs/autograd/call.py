@@ -1,23 +1,21 @@
-"""The function `cqs.autograd.attention`: it checks the arguments, and makes dropout of calls without."""
+"""The function `cqs.autograd.attention`: it checks the arguments, and passes them to PyTorch's autograd."""
 
 from collections.abc import Callable
 from concurrent.futures import Executor
 from copy import deepcopy
 from functools import partial
-from typing import Any, Literal, Never, Unpack, cast, overload
+from typing import Any, Literal, Never, Unpack, overload
 
-from cqs.autograd.passes import Changing, rest_of
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
-from cqs.masks import Mask, Random
+from cqs.masks import Mask
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
-from cqs.score_mod import leaves_of
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
 
@@ -91,7 +89,8 @@ def attention(
         `1 - dropout_p`, as in PyTorch.
     seed : int, optional
         Seed of the dropout: the same weights are dropped for any number of workers. By default it is drawn from
-        PyTorch's generator, so `torch.manual_seed` and checkpoints reproduce it.
+        PyTorch's generator, so `torch.manual_seed` and checkpoints reproduce it, and `torch.vmap` follows its
+        `randomness`.
     return_lse : bool
         Whether to return the log-sum-exp as well, which is also differentiable.
 
@@ -111,9 +110,9 @@ def attention(
     Notes
     -----
     Gradients are computed by `cqs.attention_backward`; see there for their cost. Second derivatives and forward mode
-    are not supported. `grad`, `vjp`, `jacrev` and `vmap` of `torch.func` are, without dropout or `score_mod`; `vmap`
-    makes one call for each entry. `torch.compile` and `torch.export` get an operator, except with dropout, an `engine`,
-    a `score_mod`, or a mask of NumPy arrays or functions.
+    are not supported. `grad`, `vjp`, `jacrev` and `vmap` of `torch.func` are, without a `score_mod`; `vmap` makes one
+    call for each entry. `torch.compile` and `torch.export` get an operator, except with dropout, an `engine`, a
+    `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
@@ -128,95 +127,35 @@ def attention(
         if getattr(x, "requires_grad", False):
             remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
             raise OptionError.of(name, "be a number, which has no gradient", "a tensor that requires one", remedy)
-    if is_transformed_by_torch() and (score_mod is not None or dropout_p):
-        name, got = ("dropout_p", dropout_p) if score_mod is None else ("score_mod", "a function")
+    if score_mod is not None and is_transformed_by_torch():
         rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
-        raise BackendError.of(name, rule, got, remedy)
+        raise BackendError.of("score_mod", rule, "a function", remedy)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
-    from cqs.autograd.function import Attention, Options  # needs PyTorch
+    from cqs.autograd.dropout import with_dropout  # these need PyTorch
+    from cqs.autograd.function import Inputs, Options, attend
 
-    differentiable: Any = Attention
     q, k, v = in_autocast(q, k, v)
     problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
+    _check_dropout(dropout_p, seed)
     if score_mod is not None:
         from cqs.autograd.captured import prepared
 
         score_mod = prepared(score_mod, q, problem, as_engine(engine, q))  # here, where gradients are on
-    common = {
-        "workers": workers, "memory": memory, "scale": scale, "softcap": softcap, "engine": engine,
-        "strategy": strategy, "score_mod": score_mod,
+    keywords = {
+        "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
+        "engine": engine, "strategy": strategy, "score_mod": score_mod,
     }  # fmt: skip
-    dropout, dtype, numbers = _dropout(dropout_p, seed), q.dtype, numbers_of(bias)
-    if dropout is not None:  # so that the gradients of its two calls are rounded once, after they are added
-        q, k, v, sink_logits, numbers = map(_widened, (q, k, v, sink_logits, numbers))
-
-    def attend(
-        v: Array, mask: Mask | Array | None, sinks: Array | None, is_causal: bool = False
-    ) -> tuple[Array, Array]:
-        options = Options({**common, "is_causal": is_causal}, isinstance(bias, Relative))
-        arguments = (options, q, k, v, _unchanging(mask), sinks, numbers)
-        captured = cast(Any, score_mod).function.tensors if leaves_of(score_mod) else ()
-        out_and_lse: tuple[Array, Array] = differentiable.apply(*arguments, *captured)
-        return out_and_lse
-
-    def rest(lse: Array, mask: Mask, sinks: Array | None) -> Array | float:
-        return rest_of(lse, q, k, Changing(mask, sinks, numbers, isinstance(bias, Relative)), common)
-
-    if dropout is None:
-        out, lse = attend(v, mask, sink_logits, is_causal)
-    else:
-        combined = AttentionProblem.of(q, k, v, mask=mask, is_causal=is_causal).mask
-        out, lse = _dropped(attend, rest, v, combined, sink_logits, dropout)
-    return (out.to(dtype), lse) if return_lse else out.to(dtype)
+    options = Options(keywords, is_relative=isinstance(bias, Relative))
+    inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
+    out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
+    return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
 
-def _dropout(p: float, seed: int | None) -> Random | None:
-    """Return the mask of the weights that dropout keeps; None without dropout."""
-    import torch
-
+def _check_dropout(p: float, seed: int | None) -> None:
     if fraction("dropout_p", p, "as in `dropout_p=0.1`") == 1:
         raise OptionError.of("dropout_p", "be less than 1, which would drop everything", p, "as in `dropout_p=0.1`")
     if seed is not None:
         whole_number("seed", seed, 0, "as in `seed=1`, or leave it out")
-    elif p > 0:
-        seed = int(torch.randint(2**62, (), device="cpu"))
-    return Random(1 - p, seed) if p > 0 and seed is not None else None
-
-
-def _widened(x: Any) -> Any:
-    """Convert a 16-bit tensor to float32."""
-    import torch
-
-    return x.float() if is_tensor(x) and x.dtype in (torch.float16, torch.bfloat16) else x
-
-
-def _dropped(
-    attend: Callable[[Array, Mask, Array | None], tuple[Array, Array]],
-    rest: Callable[[Array, Mask, Array | None], Array | float],
-    v: Array,
-    mask: Mask,
-    sink_logits: Array | None,
-    kept: Random,
-) -> tuple[Array, Array]:
-    """Compute attention with dropout by two calls without: to the keys that are kept, and to those that are dropped.
-
-    The first gives weights that sum to 1. Dropout does not normalise the weights again. So they are multiplied by the
-    share of all weights that they had, which follows from the log-sum-exps of both calls, and from their `rest`.
-    """
-    import torch
-
-    seen, hidden = (rule if mask.hides_nothing else mask & rule for rule in (kept, ~kept))
-    out, of_kept = attend(v, seen, None)
-    # not 0: results that are all tiny are computed again, with more care
-    ones = v.new_ones(()).expand(*v.shape[:-1], 1)
-    _, of_dropped = attend(ones, hidden, sink_logits)
-    least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
-    top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
-    of_kept = (of_kept - top) + rest(of_kept, seen, None)
-    of_dropped = (of_dropped - top) + rest(of_dropped, hidden, sink_logits)
-    share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
-    # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
-    return torch.where(share > 0, out * (share / kept.probability), 0), top + torch.logaddexp(of_kept, of_dropped)
 
 
 def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:

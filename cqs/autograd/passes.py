@@ -9,7 +9,7 @@ from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.caller_functions import some_tokens
 from cqs.errors import BackendError
-from cqs.lse_rounding import is_coarse, rounding_errors
+from cqs.lse_rounding import rounding_errors
 from cqs.masks import Mask, is_json
 from cqs.masks.samples import sample_of, some_heads
 from cqs.problem import AttentionProblem
@@ -92,18 +92,13 @@ def backward(
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)
 
 
-def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[str, Any]) -> Array | float:
-    """Return the rounding errors of log-sum-exps that `forward` returned, or 0 if they do not matter."""
-    import torch
-
+def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[str, Any]) -> Array:
+    """Return the rounding errors of log-sum-exps that `forward` returned; 0 where they do not matter."""
     q, k, lse = (x.detach() for x in (q, k, lse))
-    if not is_coarse(lse):
-        return 0.0
     given = options | changing.options()
     problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
-    with torch.no_grad():
-        names = "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
-        return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
+    names = "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
+    return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
 
 
 def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> dict[str, str]:

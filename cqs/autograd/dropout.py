@@ -1,0 +1,42 @@
+"""Attention with dropout, made of two calls without. Imported on first use, since it needs PyTorch."""
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from cqs.autograd.function import Inputs, Options, attend, rounding_errors
+from cqs.backend.arrays import is_tensor
+from cqs.masks import Random
+from cqs.types import Array
+
+__all__ = ["with_dropout"]
+
+
+def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[Array, Array]:
+    """Return what `attend` does, if each weight is dropped with this probability. Without a seed, one is drawn.
+
+    One call attends to the keys that are kept, and one to those that are dropped. The first gives weights that sum to
+    1. Dropout does not normalise the weights again. So they are multiplied by the share of all weights that they had,
+    which follows from the log-sum-exps of both calls, and from their rounding errors.
+    """
+    x, kept = Inputs(*map(_widened, inputs)), 1 - probability  # the gradients of both calls are added, then rounded
+    if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
+        x = x._replace(seed=torch.randint(2**62, (), device="cpu"))
+    ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # results that are all 0 would be computed again, with more care
+    to_kept = replace(options, dropout=lambda seed: Random(kept, seed)), x._replace(sink_logits=None)
+    to_dropped = replace(options, dropout=lambda seed: ~Random(kept, seed)), x._replace(v=ones)
+    out, of_kept = attend(*to_kept)
+    _, of_dropped = attend(*to_dropped)
+    least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
+    top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
+    of_kept = (of_kept - top) + rounding_errors(*to_kept, of_kept)
+    of_dropped = (of_dropped - top) + rounding_errors(*to_dropped, of_dropped)
+    share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
+    # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
+    return torch.where(share > 0, out * (share / kept), 0), top + torch.logaddexp(of_kept, of_dropped)
+
+
+def _widened(x: Any) -> Any:
+    """Convert a 16-bit tensor to float32."""
+    return x.float() if is_tensor(x) and x.dtype in (torch.float16, torch.bfloat16) else x
