@@ -1,10 +1,12 @@
 """Each query sees its own range of keys, as the array of all pairs says."""
 
 import pickle
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 from problems import ON_NUMPY
@@ -96,3 +98,13 @@ def test_bad_input_is_refused(starts: object, stops: object, error: type[CQSErro
     q = np.zeros((H, T, 4))
     with pytest.raises(error, match=message):
         cqs.attention(q, q, q, mask=Ranges(starts, stops))
+
+
+def test_planning_a_million_ranges_stays_within_the_budget() -> None:
+    tokens = np.arange(1_000_000)
+    mask, x = Ranges(tokens - 2, tokens + 1), np.broadcast_to(np.float32(1), (1, len(tokens), 2))
+    with traced():
+        plan = cqs.plan(x, x, x, mask=mask, memory="16 MiB")
+        assert tracemalloc.get_traced_memory()[1] < 4 << 20
+    assert plan.problem.n_pairs == 3 * len(tokens) - 3
+    assert mask.reach(range(5, 20_000), range(len(tokens))) == (range(3, 20_000),)

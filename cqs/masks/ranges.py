@@ -1,6 +1,8 @@
 """Masks that give each query its own range of keys, such as those of the last hour."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -10,10 +12,12 @@ from cqs.checks import broadcasts
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
-from cqs.masks.mask import Mask, union_of
+from cqs.masks.mask import Mask, merged, union_of
 from cqs.types import Booleans, Integers
 
 __all__ = ["Ranges"]
+
+_AT_ONCE = 1 << 13  # ranges that are looked at together, in less memory than any budget has
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -123,16 +127,17 @@ class Ranges(Mask):
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the lengths of the ranges. O(rows) for each head."""
-        starts, stops = self._seen(rows, cols)
-        return int((stops - starts).sum())
+        return sum(int((stops - starts).sum()) for starts, stops in self._seen(rows, cols))
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of the ranges of all heads."""
-        return union_of(*self._seen(rows, cols).reshape(2, -1))
+        return merged([part for seen in self._seen(rows, cols) for part in union_of(*seen.reshape(2, -1))])
 
-    def _seen(self, rows: range, cols: range) -> Integers:
-        """Return the parts of the ranges that are in `cols`, for all heads: the first keys and the ends."""
-        return _clipped([x[..., rows.start : rows.stop] for x in self._bounds], cols)
+    def _seen(self, rows: range, cols: range) -> Iterator[Integers]:
+        """Yield the parts of the ranges that are in `cols`, for some rows of all heads: the first keys and the ends."""
+        step = max(_AT_ONCE // max(prod(self.lead), 1), 1)
+        for first in range(rows.start, rows.stop, step):
+            yield _clipped([x[..., first : min(first + step, rows.stop)] for x in self._bounds], cols)
 
     def __repr__(self) -> str:
         return f"Ranges(<of shape {self._bounds[0].shape}>)"
