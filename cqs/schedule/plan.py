@@ -137,8 +137,9 @@ class Plan(Projection):
 
     @property
     def is_counted(self) -> bool:
-        """Whether `traffic` is exact. With a mask and more than 500 workers it is an upper estimate."""
-        return self.workers <= _MOST_COUNTED or self.problem.mask.hides_nothing
+        """Whether `traffic` is exact. For more than 500 workers it is an estimate if there is a mask, or few tokens."""
+        p = self.problem
+        return self.workers <= _MOST_COUNTED or (p.mask.hides_nothing and self.workers <= min(p.n_queries, p.n_keys))
 
     def seconds(self, rates: Rates | None = None) -> float:
         """Predict the run time on a machine with these rates, by default those of a typical machine."""

@@ -125,10 +125,10 @@ def stored_share(problem: AttentionProblem, reads: TaskReads, blocks: int, setti
 def estimated_reads(
     problem: AttentionProblem, strategy: str, workers: int, size: int, grain: Grain, setting: Setting
 ) -> TaskReads:
-    """Estimate what tasks read, without creating them. Exact in tokens without a mask, and otherwise too large.
+    """Estimate what tasks read, without creating them. Exact in tokens without a mask, unless groups are empty.
 
-    The excess is small for a grid. For a quorum set the estimate may be several times too large, because the mask may
-    hide whole groups. See `bounded_sizes` for the parameters.
+    For a grid, the mask is sampled, which errs by a few percent. For a quorum set the estimate may be several times too
+    large, because the mask may hide whole groups. See `bounded_sizes` for the parameters.
     """
     T, S, W = problem.n_queries, problem.n_keys, workers
     if strategy == "cqs":
