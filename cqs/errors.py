@@ -103,13 +103,14 @@ _ELSEWHERE = {
     "deterministic": "leave it out, as results are always the same",
     **dict.fromkeys(("dropout", "dropout_p"), "for PyTorch, `cqs.autograd.attention` has `dropout_p`"),
     "enable_gqa": "leave it out, as grouped heads follow from the shapes",
-    **dict.fromkeys(
-        ("key_padding_mask", "key_value_seq_lengths", "seqused_k"), "write `mask=cqs.masks.KeyLengths(lengths)`"
-    ),
+    "key_padding_mask": "write `mask=~key_padding_mask[:, None, None]`, since True means visible here",
+    **dict.fromkeys(("key_value_seq_lengths", "seqused_k"), "write `mask=cqs.masks.KeyLengths(lengths)`"),
+    "local_window_size": "write `mask=cqs.masks.SlidingWindow(left, right)`; one number of JAX stands for both",
     "logits_soft_cap": "it is called `softcap` here",
     **dict.fromkeys(("max_seqlen_k", "max_seqlen_q"), "leave it out, as it follows from the lengths of documents"),
     "need_weights": "`cqs.attention_map` returns them, summed over blocks",
     "num_workers": "it is called `workers` here",
+    "query_seq_lengths": "write `mask=cqs.masks.KeyLengths(lengths, query_lengths)`",
     "return_attn_probs": "`return_lse=True` returns the log-sum-exp, and `cqs.attention_map` sums of weights",
     "return_aux": "write `return_lse=True`",
     "s_aux": "it is called `sink_logits` here",
@@ -117,7 +118,7 @@ _ELSEWHERE = {
     "sm_scale": "it is called `scale` here",
     "softmax_scale": "it is called `scale` here",
     **dict.fromkeys(
-        ("local_window_size", "sliding_window", "window", "window_size"),
+        ("sliding_window", "window", "window_size"),
         "write `mask=cqs.masks.SlidingWindow(left, offset=S - T)`, for its own key and `left` before it",
     ),
     **dict.fromkeys(

@@ -19,6 +19,7 @@ from cqs.backend.arrays import dtype_of, namespace_of
 from cqs.checks import as_index, broadcasts, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.masks.conversion import is_causal_bias
+from cqs.masks.entries import Entries, check_broadcast, entries, entry, shape_of
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
 from cqs.score_mod_gradients import VJP, CapturedSums, vjp_of
@@ -38,9 +39,9 @@ class ALiBi:
     ----------
     slopes : sequence of float
         One slope for each query head; `ALiBi.standard(H)` gives those of the paper.
-    offset : int
+    offset : int, or nested sequence or array of int
         Position of the first query relative to the first key, as in `cqs.masks.Causal`: S - T if the queries are the
-        last T of S tokens. It is the same for all batch entries.
+        last T of S tokens. For caches of different lengths, give numbers that broadcast to `*B`.
 
     Raises
     ------
@@ -58,7 +59,7 @@ class ALiBi:
     """
 
     slopes: Sequence[float] | npt.NDArray[np.floating[Any]]
-    offset: int = 0
+    offset: Entries = 0
 
     def __post_init__(self) -> None:
         slopes: Iterable[Any] = self.slopes
@@ -74,14 +75,16 @@ class ALiBi:
         if not all(abs(number) < math.inf for number in numbers):
             raise OptionError.of("slopes", "be finite", repr(numbers), "see ALiBi.standard")
         object.__setattr__(self, "slopes", numbers)
-        offset = as_index(self.offset)
-        if offset is None or abs(offset) > _MOST_OFFSET:
-            rule, remedy = "be a whole number up to 2^60", "0 aligns the top left, S - T the bottom right"
-            raise OptionError.of("offset", rule, repr(self.offset), remedy)
-        object.__setattr__(self, "offset", offset)
+        object.__setattr__(self, "offset", entries("offset", self.offset, _checked_offset))
+
+    @property
+    def single_offset(self) -> int:
+        """The offset, if there is only one."""
+        assert isinstance(self.offset, int), "ask the scores `at` a batch entry"
+        return self.offset
 
     @classmethod
-    def standard(cls, n_heads: int, offset: int = 0) -> Self:
+    def standard(cls, n_heads: int, offset: Entries = 0) -> Self:
         """Return the slopes of the paper: 2^(-8/H), 2^(-16/H), ... if H is a power of two.
 
         For other H, these are the slopes for the next lower power of two, and then every other slope of the next higher
@@ -95,6 +98,14 @@ class ALiBi:
         slopes = [2 ** (-8 * (i + 1) / lower) for i in range(lower)]
         between = [2 ** (-4 * (i + 1) / lower) for i in range(0, 2 * lower, 2)]
         return cls((*slopes, *between[: n_heads - lower]), offset)
+
+
+def _checked_offset(name: str, value: object) -> int:
+    offset = as_index(value)
+    if offset is None or abs(offset) > _MOST_OFFSET:
+        rule, remedy = "be a whole number up to 2^60", "0 aligns the top left, S - T the bottom right"
+        raise OptionError.of(name, rule, repr(value), remedy)
+    return offset
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -219,6 +230,7 @@ class Scores:
             if len(bias.slopes) != problem.n_heads:
                 rule, got = f"have a slope for each of the {problem.n_heads} heads", f"{len(bias.slopes)}"
                 raise ShapeError.of("bias", rule, got, "see ALiBi.standard")
+            check_broadcast("offset", bias.offset, problem.batch)
         elif bias is not None:
             _check_bias(bias, like, problem)
         if isinstance(bias, ALiBi | Relative) and not problem.mask.is_aligned:
@@ -237,19 +249,19 @@ class Scores:
         if self.score_mod is not None:
             return self.heads
         if isinstance(self.bias, ALiBi):
-            return (len(self.bias.slopes),)
+            return (*shape_of(self.bias.offset), len(self.bias.slopes))
         return () if self.bias is None else _lead_of(self.bias)
 
     def at(self, index: tuple[int, ...]) -> "Scores":
         """Return the changes for one batch entry and head, an index into `(*B, H)`."""
         bias, score_mod = self.bias, self.score_mod
         if isinstance(bias, ALiBi):
-            bias = ALiBi(bias.slopes[index[-1] : index[-1] + 1] if len(bias.slopes) > 1 else bias.slopes, bias.offset)
+            bias = ALiBi([bias.slopes[index[-1] if len(bias.slopes) > 1 else 0]], entry(bias.offset, index[:-1]))
         elif bias is not None:
             lead = _lead_of(bias)
             indices = index[len(index) - len(lead) :]
-            entry = (*(i if n > 1 else 0 for i, n in zip(indices, lead, strict=True)), ...)
-            bias = with_numbers(bias, numbers_of(bias)[entry])
+            place = (*(i if n > 1 else 0 for i, n in zip(indices, lead, strict=True)), ...)
+            bias = with_numbers(bias, numbers_of(bias)[place])
         if score_mod is not None:
             *batch, h = index
             b = int(np.ravel_multi_index(batch, self.heads[:-1])) if batch else 0
@@ -283,7 +295,7 @@ class Scores:
         k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
         if isinstance(self.bias, ALiBi):
             # positions are relative to the first key, so that they lose fewer digits in the scores' dtype
-            from_first = xp.astype(q_idx + (self.bias.offset - keys.start), scores.dtype)
+            from_first = xp.astype(q_idx + (self.bias.single_offset - keys.start), scores.dtype)
             distances = xp.abs(from_first - xp.astype(k_idx - keys.start, scores.dtype))
             # 8 bits of the slope times a distance below 65,536 are exact, so a large score is rounded only once
             mantissa, exponent = math.frexp(slope := self.bias.slopes[0])

@@ -46,8 +46,8 @@ class Changes(NamedTuple):
     ----------
     first : tuple
         Fields of the `Change` of the first head, as a plain tuple, whose type Numba finds out faster.
-    of_heads : int64, `(heads, 2)`
-        `Change.bias` and `Change.state` of the heads of all batch entries. Empty if they are the same.
+    of_heads : int64, `(heads, 3)`
+        `Change.bias`, `Change.state` and `Change.offset` of the heads of all batch entries. Empty if they are the same.
     slopes : array, `(heads,)`
         `Change.slope` of these heads.
     tokens : int64, `(T,)`
@@ -65,7 +65,7 @@ def no_changes(dtype: np.dtype[np.floating]) -> Changes:
     """Return the `Changes` that leave scores of this dtype as they are."""
     real = dtype.type
     change = Change(False, real(1), real(0), real(0))
-    return Changes(tuple(change), np.empty((0, 2), np.int64), np.empty(0, real), np.empty(0, np.int64))
+    return Changes(tuple(change), np.empty((0, 3), np.int64), np.empty(0, real), np.empty(0, np.int64))
 
 
 def is_compiled(region: Region | None) -> bool:
@@ -114,10 +114,13 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
     first = first._replace(state=int(states[0]), first_hash=hashes.start, end_hash=hashes.stop)
     if heads is None:
         return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)
-    of_heads, slopes = np.empty((len(heads), 2), np.int64), np.full(len(heads), first.slope)
-    of_heads[:, 0], of_heads[:, 1] = first.bias, states
+    of_heads, slopes = np.empty((len(heads), 3), np.int64), np.full(len(heads), first.slope)
+    of_heads[:, 0], of_heads[:, 1], of_heads[:, 2] = first.bias, states, first.offset
     if isinstance(scores.bias, ALiBi):
         slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
+        if not isinstance(scores.bias.offset, int):
+            of_entries = np.broadcast_to(scores.bias.offset, scores.heads[:-1])
+            of_heads[:, 2] = of_entries[tuple(heads[:, :-1].T)]
     elif scores.bias is not None:
         of_heads[:, 0] += offsets_of(numbers_of(scores.bias), len(scores.lead), heads - heads[0])
     return Changes(tuple(first), of_heads, slopes, region.query_tokens)
@@ -137,7 +140,7 @@ def _change_of(scores: Scores, factor: np.floating) -> Change:
     if bias is None:
         return capped
     if isinstance(bias, ALiBi):
-        return capped._replace(slope=real(bias.slopes[0]), offset=bias.offset)
+        return capped._replace(slope=real(bias.slopes[0]), offset=bias.single_offset)
     if isinstance(bias, Relative):
         table, item = bias.table, bias.table.strides[-1]
         address, row = table.__array_interface__["data"][0] + (scores.n_queries - 1) * item, -item

@@ -30,8 +30,8 @@ def change_of_head(change, of_heads, slopes, head):
     if len(of_heads) == 0:
         return change
     return Change(
-        change.is_made, change.factor, change.cap, slopes[head], change.offset, of_heads[head, 0], change.bias_row,
-        change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
+        change.is_made, change.factor, change.cap, slopes[head], of_heads[head, 2], of_heads[head, 0],
+        change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
     )  # fmt: skip
 
 
