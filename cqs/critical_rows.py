@@ -56,8 +56,8 @@ def edge_rows(mask: Mask, T: int, S: int) -> Integers:
     """
     if mask.hides_nothing or T < 3 or T > _MOST_QUERIES or not (mask.has_edges or T * S <= _MOST_PAIRS):
         return np.empty(0, np.int64)
-    seen = np.concatenate([_seen(mask, range(i, min(i + _AT_ONCE, T)), S) for i in range(0, T, _AT_ONCE)])
-    middles = _some(np.flatnonzero(np.diff(seen, 2, axis=0).any(axis=1)) + 1)
+    parts = (_seen(mask, range(i, min(i + _AT_ONCE + 2, T)), S) for i in range(0, T - 2, _AT_ONCE))  # which overlap
+    middles = _some(np.flatnonzero(np.concatenate([np.diff(seen, 2, axis=0).any(axis=1) for seen in parts]))) + 1
     return np.unique(np.concatenate([middles - 1, middles, middles + 1]))
 
 

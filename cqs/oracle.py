@@ -35,9 +35,9 @@ def as_numpy(name: str, array: Any) -> npt.NDArray[Any]:
     BackendError
         If this is not an array, or one that NumPy cannot read, such as a torch tensor on a GPU.
     """
+    xp = namespace_of(**{name: array})  # refuses masked arrays, whose wrong numbers would not be compared
     if isinstance(array, np.ndarray):
         return array
-    xp = namespace_of(**{name: array})
     refuse_gradients(**{name: array})
     is_bfloat16 = dtype_name(array) == "bfloat16" and not is_cupy(xp)
     try:

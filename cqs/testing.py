@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, TypedDict, Unpack
 
 import numpy as np
+import numpy.typing as npt
 
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.judging import ULPS, Judgement, judge_lse, judge_out, judged_by_few, levels_of
@@ -274,7 +275,7 @@ def _rows(q: Floats, k: Floats, v: Floats, problem: AttentionProblem) -> Rows:
     return Rows(grouped, k[..., None, :, :], v[..., None, :, :], np.arange(T), problem.scale, problem.mask)
 
 
-def _by_group(x: Floats, problem: AttentionProblem) -> Floats:
+def _by_group(x: npt.NDArray[Any], problem: AttentionProblem) -> npt.NDArray[Any]:
     """Broadcast an array to `(*B, H)`, and reshape it to `(*B, G, H / G)`."""
     heads = (*problem.batch, problem.n_heads)
     G = problem.n_kv_heads
@@ -295,7 +296,8 @@ def _changed(
         scores = softcap * np.tanh(scores / softcap)
     if isinstance(bias, ALiBi):
         slopes = _by_group(np.array(bias.slopes), problem)[..., None, None].astype(scores.dtype)
-        scores = scores - slopes * abs(q_idx + bias.offset - k_idx)
+        offsets = _by_group(np.array(bias.offset, np.int64)[..., None], problem)[..., None, None]
+        scores = scores - slopes * abs(q_idx + offsets - k_idx)
     elif isinstance(bias, Relative):
         full = bias.table[..., k_idx - q_idx + problem.n_queries - 1]
         heads = *problem.batch, problem.n_heads
@@ -314,7 +316,8 @@ def _changed(
 
 
 def _check_shape(name: str, actual: Floats, shape: tuple[int, ...]) -> None:
-    assert actual.shape == shape, f"{name} must have shape {shape}, got {actual.shape}"
+    if actual.shape != shape:
+        raise AssertionError(f"{name} must have shape {shape}, got {actual.shape}")
 
 
 def _assert_passed(compared: dict[str, tuple[Judgement, Floats]], exact: dict[str, Floats] | None = None) -> None:
@@ -326,7 +329,8 @@ def _assert_passed(compared: dict[str, tuple[Judgement, Floats]], exact: dict[st
     if faults and passed:
         *others, last = passed
         faults.append(f"{', '.join(others)} and {last} are exact" if others else f"{last} is exact")
-    assert not faults, "; ".join(faults)
+    if faults:  # `python -O` would remove an `assert`
+        raise AssertionError("; ".join(faults))
 
 
 def _fault(name: str, judgement: Judgement, x: Floats, exact: Floats | None) -> str:

@@ -13,17 +13,19 @@ from cqs.checks import check_places, whole_number
 from cqs.critical_rows import border_rows, edge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.judging import Deviation, Judgement, judge_lse, judge_out, judged_by_few, levels_of
-from cqs.masks import Mask
+from cqs.masks import Mask, NoMask
+from cqs.masks.entries import entry
 from cqs.oracle import EVALUATIONS, Rows, as_numpy
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.sources import Input, InputSource, open_inputs
 from cqs.types import Array, Floats, Integers
+from cqs.units import shortened
 
 __all__ = ["Verification", "verify_rows"]
 
-_MOST_ROWS = 512  # of one head that are checked at a time
+_MOST_ROWS, _MOST_NUMBERS = 512, 1 << 17  # of one head that are checked at a time: rows, and the numbers in them
 _FEW = 4096  # elements; larger outputs need fewer evaluations of the plain formula
 _EVALUATIONS_OF_MANY = 4
 
@@ -103,7 +105,8 @@ def verify_rows(
         Number of groups, W, whose borders are checked as well, with one row on each side. At most 64 borders are
         checked.
     plan : Plan, optional
-        Plan that was run, instead of `workers`. The borders are then those of its tasks and kernel calls.
+        Plan that was run, instead of `workers`. The borders are then those of its tasks and kernel calls. Its
+        mask and scale must be given as well.
     report : function
         Function that is called with (heads done, total heads).
 
@@ -123,9 +126,10 @@ def verify_rows(
 
     Notes
     -----
-    Rows around changes of the mask, such as the borders of documents, are always checked, at up to 64 places. Errors in
-    the division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and
-    at the borders of groups.
+    Rows around changes of the mask, such as the borders of documents, are checked as well, at up to 64 places. They are
+    not looked for beyond four million queries, nor in arrays and functions beyond four million pairs. Errors in the
+    division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and at
+    the borders of groups.
     """
     if n_rows is not None:
         n_rows = whole_number("n_rows", n_rows, 1, "64 rows find what is wrong throughout")
@@ -147,9 +151,8 @@ def verify_rows(
     with closing(open_inputs(q, k, v)) as source, closing(open_inputs(out, out, out)) as results:
         problem = AttentionProblem.of(source.q, source.k, source.v, mask=mask, is_causal=is_causal, scale=scale)
         _check(results.q, problem)
-        if plan is not None and plan.problem.out_shape != problem.out_shape:
-            rule, got = f"be for an output of shape {problem.out_shape}", f"one for {plan.problem.out_shape}"
-            raise ShapeError.of("plan", rule, got, "give the plan that was run")
+        if plan is not None:
+            _check_plan(plan.problem, problem)
         like = np.empty(0)
         scores = Scores.of(problem, like, softcap, bias, score_mod)  # checks the arguments
         score_mod = None if scores is None else scores.score_mod
@@ -164,7 +167,7 @@ def verify_rows(
             n_checked = 0
             for n, head in enumerate(heads):
                 special = np.union1d(borders, edge_rows(problem.mask.at(head), problem.n_queries, problem.n_keys))
-                for rows in _chosen(problem.n_queries, n_rows, rng, special):
+                for rows in _chosen(problem, n_rows, rng, special):
                     judgements.append(check.judged(head, rows, n_evaluations))
                     n_checked += len(rows)
                 report(n + 1, len(heads))
@@ -189,6 +192,18 @@ def _check(out: Input, problem: AttentionProblem) -> None:
         raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(out), remedy)
 
 
+def _check_plan(planned: AttentionProblem, problem: AttentionProblem) -> None:
+    """Refuse a plan for another call. Masks are not compared, since one rule may be written in several ways."""
+    if planned.out_shape != problem.out_shape:
+        rule, got = f"be for an output of shape {problem.out_shape}", f"one for {planned.out_shape}"
+        raise ShapeError.of("plan", rule, got, "give the plan that was run")
+    remedy = "repeat the options of the call: the plan only says which rows to check"
+    if problem.mask == NoMask() and not planned.mask.hides_nothing:
+        raise OptionError.of("mask", f"be given, since the plan has {shortened(str(planned.mask))}", "none", remedy)
+    if planned.scale != problem.scale:
+        raise OptionError.of("scale", f"be that of the plan, {planned.scale}", problem.scale, remedy)
+
+
 def _checked_lse(lse: Any, problem: AttentionProblem) -> Floats | None:
     if lse is None:
         return None
@@ -200,15 +215,18 @@ def _checked_lse(lse: Any, problem: AttentionProblem) -> Floats | None:
     return array
 
 
-def _chosen(T: int, n_rows: int | None, rng: "np.random.Generator", special: Integers) -> Iterator[Integers]:
-    """Choose rows, sort them, and yield them in parts of at most `_MOST_ROWS`."""
+def _chosen(
+    problem: AttentionProblem, n_rows: int | None, rng: "np.random.Generator", special: Integers
+) -> Iterator[Integers]:
+    """Choose rows, sort them, and yield them in parts that take little memory."""
+    T, step = problem.n_queries, min(_MOST_ROWS, max(_MOST_NUMBERS // max(problem.width, problem.value_width, 1), 1))
     if n_rows is None or n_rows >= T:
         rows = np.arange(T)
     else:
         ends = [0, T - 1][:n_rows]
         drawn = 1 + rng.choice(T - 2, n_rows - len(ends), replace=False)
         rows = np.unique(np.concatenate([ends, drawn, special])).astype(np.int64)
-    return (rows[first : first + _MOST_ROWS] for first in range(0, len(rows), _MOST_ROWS))
+    return (rows[first : first + step] for first in range(0, len(rows), step))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -255,7 +273,8 @@ class _Check:
         if self.softcap is not None:
             scores = self.softcap * np.tanh(scores / self.softcap)
         if isinstance(self.bias, ALiBi):
-            scores = scores - dtype(self.bias.slopes[head[-1]]) * abs(q_idx + self.bias.offset - k_idx).astype(dtype)
+            distances = abs(q_idx + entry(self.bias.offset, head[:-1]) - k_idx)
+            scores = scores - dtype(self.bias.slopes[head[-1]]) * distances.astype(dtype)
         elif isinstance(self.bias, Relative):
             table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))
             scores = scores + table[head][k_idx - q_idx + p.n_queries - 1].astype(dtype)

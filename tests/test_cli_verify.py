@@ -138,6 +138,7 @@ def test_a_log_sum_exp_is_checked(cli: Run, qkv: Any, tmp_path: Path) -> None:
     assert cli("verify inputs.npz out.npy --lse lse.npy --causal")[0] == 0
     np.save(tmp_path / "lse.npy", np.load(tmp_path / "lse.npy") + np.float32(1))
     code, out, _ = cli("verify inputs.npz out.npy --lse lse.npy --causal")
+    assert "log-sum-exp 1.00e+00" in " ".join(out.split())
     assert code == 1
     assert "This is about the log-sum-exp" in " ".join(out.split())
     code, out, _ = cli("verify inputs.npz out.npy --lse lse.npy --causal --json")

@@ -1,6 +1,8 @@
 """The rule that decides whether a result is exact: its oracle agrees with plain sums, and wrong results are caught."""
 
 import math
+import subprocess
+import sys
 
 import array_api_strict
 import numpy as np
@@ -241,3 +243,16 @@ def test_where_the_plain_formula_overflows_wrong_numbers_are_refused() -> None:
     assert_exact(cqs.attention(q, k, v), q, k, v)
     with pytest.raises(AssertionError, match=r"out is off by 1e\+38"):
         assert_exact(np.full((1, 4, 2), 7, np.float32), q, k, v)
+
+
+def test_wrong_results_are_refused_by_optimised_python_too() -> None:
+    code = "import numpy as np, cqs.testing; x = np.ones((1, 4, 2)); cqs.testing.assert_exact(x * np.nan, x, x, x)"
+    done = subprocess.run([sys.executable, "-O", "-c", code], capture_output=True, text=True)
+    assert "AssertionError: out must be finite" in done.stderr
+
+
+@pytest.mark.parametrize("check", [assert_exact, verify_rows])
+def test_an_output_cannot_hide_wrong_numbers_under_a_mask_of_its_own(check) -> None:
+    x = np.ones((1, 4, 2))
+    with pytest.raises(BackendError, match="`out` must"):
+        check(np.ma.masked_invalid(x * [1, np.nan]), x, x, x)

@@ -271,3 +271,26 @@ def test_a_key_that_is_lost_at_the_border_of_a_tile_is_found() -> None:
     seen[:, min(tile.key.start for task in plan.tasks() for tile in task.tiles if tile.key.start)] = False
     wrong = cqs.attention(*x, mask=seen[None])
     assert not any(verify_rows(wrong, *x, mask=mask, plan=plan, seed=seed).passed for seed in range(5))
+
+
+@pytest.mark.parametrize(("name", "options"), [("mask", {"is_causal": True}), ("scale", {"scale": 2.0})])
+def test_the_options_of_a_plan_must_be_repeated(name: str, options: dict[str, Any]) -> None:
+    """Otherwise a result that ignores them would pass."""
+    x = np.random.default_rng(0).standard_normal((1, 20, 4))
+    with pytest.raises(OptionError, match=f"`{name}` must .* repeat the options"):
+        verify_rows(cqs.attention(x, x, x), x, x, x, plan=cqs.plan(x, x, x, **options))
+
+
+@pytest.mark.parametrize("border", [65535, 65536, 65537, 65538])
+def test_changes_of_a_mask_are_found_between_the_parts_that_are_searched(border: int) -> None:
+    T = 70_000
+    assert edge_rows(Documents([border, T - border]), T, T).tolist() == [*range(border - 2, border + 2)]
+
+
+@pytest.mark.parametrize(("T", "E", "n_rows"), [(3_000_000, 1, 64), (512, 4096, None)])
+def test_long_and_wide_outputs_are_checked_in_100_mib(T: int, E: int, n_rows: int | None) -> None:
+    q, k, v = np.ones((1, T, 1), np.float32), np.ones((1, 64, 1), np.float32), np.ones((1, 64, E), np.float32)
+    out = np.ones((1, T, E), np.float32)
+    with traced():
+        assert verify_rows(out, q, k, v, is_causal=True, n_rows=n_rows)
+        assert tracemalloc.get_traced_memory()[1] < 100 << 20

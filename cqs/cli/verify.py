@@ -126,7 +126,7 @@ def error_rows(verification: Verification) -> list[tuple[str, str]]:
         ("largest error", _described(verification.absolute, ulps)),
         ("relative to values", _described(verification.relative)),
         *([("relative to rounding", _described(rounding))] if rounding.worst else []),
-        *([("log-sum-exp", _described(verification.lse.absolute))] if verification.lse else []),
+        *([("log-sum-exp", _described(verification.lse.absolute))] if verification.lse is not None else []),
     ]
 
 
