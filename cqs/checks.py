@@ -81,13 +81,16 @@ def true_or_false(name: str, value: object, remedy: str) -> bool:
 
 
 def check_inputs(*, has_numbers: bool = True, **inputs: object) -> None:
-    """Refuse inputs that are None, nested tensors, and tensors on torch's device "meta" if numbers are needed."""
+    """Refuse inputs that are None, nested or distributed, and tensors on the device "meta" if numbers are needed."""
     for name, x in inputs.items():
         if x is None:
             raise BackendError.of(name, "be an array, or the path of one", None, "was it loaded?")
         if getattr(x, "is_nested", False):
             remedy = "give its `values()`, heads first, and `mask=cqs.masks.Documents(lengths)`"
             raise BackendError.of(name, "be a tensor of one shape", "a nested tensor", remedy)
+        if hasattr(x, "to_local") and hasattr(x, "placements"):
+            remedy = f"if it is split by batch entries or heads, give `{name}.to_local()`, which passes gradients on"
+            raise BackendError.of(name, "be a tensor of this process", "a `DTensor`", remedy)
         if has_numbers and str(getattr(x, "device", "")) == "meta":
             rule, got = "hold numbers", "a tensor on torch's device 'meta'"
             raise BackendError.of(name, rule, got, "plan it by `cqs.plan`, which needs none, or move real numbers here")

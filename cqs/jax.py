@@ -137,10 +137,10 @@ class _Combined(NamedTuple):
 
 
 def _number(name: str, x: Any, remedy: str) -> Any:
-    """Return a number of JAX as one of Python: JAX would compile again for each, since it cannot compare them."""
+    """Return an array of one number as a number of Python, which cannot change, and which JAX can compare."""
     if is_traced(x):
         raise OptionError.of(name, "be a number that is known", "a value that JAX traces", remedy)
-    return x.item() if is_of_jax(x) and x.ndim == 0 else x
+    return x.item() if (is_of_jax(x) or isinstance(x, np.ndarray)) and x.ndim == 0 else x
 
 
 def _without_arrays(mask: Any, arrays: dict[str, Array]) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.backend.arrays import dtype_of, may_have_derivative, namespace_of
 from cqs.checks import as_index, broadcasts, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.masks.conversion import is_causal_bias
@@ -63,9 +63,10 @@ class ALiBi:
 
     def __post_init__(self) -> None:
         slopes: Iterable[Any] = self.slopes
-        if getattr(slopes, "requires_grad", False):
+        if any(map(may_have_derivative, slopes if isinstance(slopes, list | tuple) else [slopes])):
             remedy = "give `Relative(-slopes[:, None] * abs(distances))`, see `cqs.scores.Relative`"
-            raise OptionError.of("slopes", "be numbers, which have no gradient", "a tensor that requires one", remedy)
+            got = "a tensor that requires one, or is transformed"
+            raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
             numbers = tuple(float(slope) for slope in slopes)
         except (TypeError, ValueError):

@@ -254,3 +254,24 @@ def test_a_tensor_may_be_the_negative_of_what_is_in_memory() -> None:
     assert_exact(cqs.attention(x, x, x), x, x, x)
     with pytest.raises(BackendError, match=r"`out` must be what is in memory, got a view of negatives"):
         cqs.attention(x, x, x, out=x)
+
+
+@pytest.mark.parametrize("name", ["scale", "softcap"])
+def test_a_number_in_a_tensor_may_change_before_the_backward_pass(name: str) -> None:
+    x, number = torch.randn(2, 30, 8, requires_grad=True), torch.tensor(0.5)
+    outputs = [attention(x, x, x, **{name: value}) for value in (number, 0.5)]
+    number *= 2
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+def test_a_gradient_that_pytorch_knows_to_be_zero_has_no_memory() -> None:
+    x = torch.randn(2, 30, 8, requires_grad=True)
+    assert not torch.autograd.grad(attention(x, x, x).sgn().sum(), x)[0].any()
+
+
+def test_a_mask_from_inference_may_be_used_for_training() -> None:
+    with torch.inference_mode():
+        mask = torch.ones(30, 30, dtype=torch.bool).tril()
+    x = torch.randn(2, 30, 8, requires_grad=True)
+    outputs = attention(x, x, x, mask=mask), attention(x, x, x, is_causal=True)
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))

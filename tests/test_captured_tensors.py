@@ -189,3 +189,46 @@ def test_gradients_of_captured_tensors_need_the_threads_of_this_process() -> Non
         pytest.raises(OptionError, match="`engine` must be a `LocalEngine` if `score_mod` uses"),
     ):
         attention(*inputs(), mask=Causal(), engine=pool, score_mod=Model().score_mod())
+
+
+class Forgetting(torch.nn.Module):
+    """A layer with a slope for each head, which it looks up when its function is called, or else before."""
+
+    def __init__(self, is_kept: bool) -> None:
+        super().__init__()
+        self.w, self.is_kept = torch.nn.Parameter(torch.ones(2)), is_kept
+
+    def forward(self, x: Any) -> Any:
+        def function(score: Any, b: int, h: int, i: Any, j: Any, w: Any = self.w) -> Any:
+            return score - (w if self.is_kept else self.w)[h] * (i - j).abs()
+
+        return attention(x, x, x, score_mod=function).square().sum()
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_trained_tensor_that_is_exchanged_for_an_equal_one_is_noticed(is_frozen: bool) -> None:
+    x, w = torch.randn(2, 12, 4), torch.ones(2, requires_grad=True)
+    kept, exchanged = (Forgetting(is_kept).requires_grad_(not is_frozen) for is_kept in (True, False))
+    with pytest.raises(OptionError, match=r"uses other tensors.*`w=self.w`"):
+        torch.func.functional_call(exchanged, {"w": w}, x).backward()
+    torch.func.functional_call(kept, {"w": w}, x).backward()
+    usual = Forgetting(False)
+    usual(x).backward()
+    torch.testing.assert_close(w.grad, usual.w.grad)
+
+
+def test_one_changed_number_of_a_constant_tensor_is_noticed() -> None:
+    x, of_keys = torch.randn(1, 300, 4, requires_grad=True), torch.zeros(300)
+    out = attention(x, x, x, score_mod=lambda score, b, h, i, j: score + of_keys[j])
+    of_keys[107] = 4
+    with pytest.raises(OptionError, match="`score_mod` must not change"):
+        out.sum().backward()
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's forward mode
+def test_a_dual_tensor_is_refused() -> None:
+    x, forward_ad = torch.randn(1, 12, 4), torch.autograd.forward_ad
+    with forward_ad.dual_level():
+        factor = forward_ad.make_dual(torch.ones(()), torch.ones(()))
+        with pytest.raises(OptionError, match="reverse mode"):
+            attention(x, x, x, score_mod=lambda score, b, h, i, j: score * factor)

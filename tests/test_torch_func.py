@@ -9,7 +9,7 @@ import pytest
 import cqs
 from cqs.errors import BackendError, OptionError
 from cqs.masks import Causal, KeyLengths, Predicate
-from cqs.scores import Relative
+from cqs.scores import ALiBi, Relative
 
 torch = pytest.importorskip("torch")
 func = pytest.importorskip("torch.func")
@@ -117,6 +117,14 @@ def test_a_transformed_function_may_be_compiled() -> None:
     torch.testing.assert_close(found, of_each(formula)(*inputs))
 
 
+def test_a_mapped_call_may_be_recorded() -> None:
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    inputs = numbers(3, 3, 2, N, 4)
+    recorded = make_fx(lambda q, k, v: torch.vmap(attention)(q, k, v))(*inputs)
+    torch.testing.assert_close(recorded(*-inputs), formula(*-inputs))
+
+
 def test_a_graph_of_gradients_may_be_made_through_a_checkpoint() -> None:
     from torch.utils.checkpoint import checkpoint
 
@@ -137,6 +145,9 @@ REFUSED: dict[str, Callable[[Any], Any]] = {
     "vectorize=True.*jacrev": partial(torch.autograd.functional.jacobian, itself, vectorize=True),
     "call `cqs.autograd.attention`": torch.vmap(lambda x: cqs.attention(x, x, x)),
     "give a tensor itself": torch.vmap(lambda x: itself(x, mask=Causal() & (x[..., 0] > 0))),
+    "`scale` must be a number": func.grad(lambda s: func.grad_and_value(partial(itself, scale=s.sum()))(s)[1]),
+    "`softcap` must be a number": func.jacfwd(lambda s: itself(torch.ones(1, 3, 2), softcap=s.abs().sum())),
+    "`slopes` must be numbers": torch.vmap(lambda x: itself(x, bias=ALiBi(x[:, 0, 0]))),
     "numbers that are known": torch.vmap(lambda x: itself(x[None], mask=KeyLengths(x[0, :1, 0].long()))),
 }
 

@@ -6,7 +6,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Literal, Never, Unpack, overload
 
-from cqs.backend.arrays import is_tensor
+from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
@@ -124,28 +124,30 @@ def attention(
             raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
     check_inputs(has_numbers=False, q=q, k=k, v=v)
     for name, x in (("scale", scale), ("softcap", softcap)):
-        if getattr(x, "requires_grad", False):
+        if may_have_derivative(x):
+            got = "a tensor that requires one, or is transformed"
             remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
-            raise OptionError.of(name, "be a number, which has no gradient", "a tensor that requires one", remedy)
+            raise OptionError.of(name, "be a number, which has no gradient", got, remedy)
     if score_mod is not None and is_transformed_by_torch():
         rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
         raise BackendError.of("score_mod", rule, "a function", remedy)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
-    from cqs.autograd.dropout import with_dropout  # these need PyTorch
+    from cqs.autograd.captured import prepared  # these need PyTorch
+    from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
 
     q, k, v = in_autocast(q, k, v)
     problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
     _check_dropout(dropout_p, seed)
-    if score_mod is not None:
-        from cqs.autograd.captured import prepared
-
-        score_mod = prepared(score_mod, q, problem, as_engine(engine, q))  # here, where gradients are on
+    scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
+    uses = None
+    if score_mod is not None:  # here, where gradients are on
+        score_mod, uses = prepared(score_mod, q, problem, as_engine(engine, q))
     keywords = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "engine": engine, "strategy": strategy, "score_mod": score_mod,
     }  # fmt: skip
-    options = Options(keywords, is_relative=isinstance(bias, Relative))
+    options = Options(keywords, isinstance(bias, Relative), uses)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
@@ -160,7 +162,11 @@ def _check_dropout(p: float, seed: int | None) -> None:
 
 def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:
     """Copy the arrays of a mask that the caller could change before the backward pass, except a tensor."""
-    if mask is None or (is_tensor(mask) and not is_causal_bias(mask)):
-        return mask
+    import torch
+
+    if mask is None:
+        return None
+    if isinstance(mask, torch.Tensor) and not is_causal_bias(mask):  # PyTorch notices changes, unless it has no version
+        return mask.clone() if mask.is_inference() and torch.is_grad_enabled() else mask
     rule = as_mask("mask", mask)
     return deepcopy(rule) if any(array.flags.writeable for array in rule.arrays) else rule

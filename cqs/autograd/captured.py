@@ -9,6 +9,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from cqs.backend.arrays import is_dual
 from cqs.caller_functions import answer
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
@@ -17,7 +18,7 @@ from cqs.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made
 from cqs.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
-__all__ = ["CapturingMod", "prepared"]
+__all__ = ["CapturingMod", "Uses", "prepared"]
 
 
 class CapturingMod(Capturing):
@@ -49,8 +50,33 @@ class CapturingMod(Capturing):
             return self.function(scores, *indices)
 
 
-def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine) -> ScoreMod:
-    """Return a checked `score_mod`, which asks for the gradients of the tensors that it captures.
+class Uses:
+    """The tensors that a `score_mod` uses now. It is called for a pair of each batch entry, and of each head of one.
+
+    Attributes
+    ----------
+    trained : list of tensor
+        Those that require gradients.
+    """
+
+    def __init__(self, score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
+        self._call = score_mod, q.detach().new_empty(0), problem
+        noticed = _noticed(*self._call)
+        self.trained = list(noticed.found.values())
+        self._versions = [(x, x._version) for x in noticed.used.values() if not x.is_inference()]
+        if any(map(is_dual, noticed.used.values())):
+            rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
+            raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
+
+    def have_changed(self) -> bool:
+        """Whether a tensor was written to, or the function uses another in place of one that is trained."""
+        if any(x._version != version for x, version in self._versions):
+            return True
+        return bool(self.trained) and not _noticed(*self._call).used.keys() >= set(map(id, self.trained))
+
+
+def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine) -> tuple[ScoreMod, Uses | None]:
+    """Return a checked `score_mod`, which asks for the gradients of the tensors that it captures, and what it uses.
 
     Raises
     ------
@@ -58,40 +84,39 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
         If it is refused by `checked_score_mod`, or cannot be differentiated. Also if it captures tensors that require
         gradients, and the engine sends tasks to other processes, which have copies of them.
     """
-    if not torch.is_grad_enabled():
-        return checked_score_mod(score_mod, q, problem, of_tensors=True)
-    tensors = _captured(score_mod, q, problem) if callable(score_mod) and not is_empty(problem) else []
-    if tensors and not isinstance(engine, LocalEngine):
+    if not torch.is_grad_enabled() or not callable(score_mod) or is_empty(problem):
+        return checked_score_mod(score_mod, q, problem, of_tensors=True), None
+    uses = Uses(score_mod, q, problem)
+    if uses.trained and not isinstance(engine, LocalEngine):
         rule = "be a `LocalEngine` if `score_mod` uses tensors that require gradients"
         raise OptionError.of("engine", rule, repr(engine), "leave it out, or `detach` them")
-    checked = checked_score_mod(CapturingMod(score_mod, tensors) if tensors else score_mod, q, problem, of_tensors=True)
+    function = CapturingMod(score_mod, uses.trained) if uses.trained else score_mod
+    checked = checked_score_mod(function, q, problem, of_tensors=True)
     check_differentiable(checked, q, problem)
-    return checked
+    return checked, uses
 
 
-def _captured(score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> list[Array]:
-    """Return the tensors that a function uses, and that require gradients.
-
-    It is called for a pair of each batch entry, and of each head of the first one.
-    """
+def _noticed(score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> "_Noticing":
+    """Call a function for some pairs, and return the tensors that it used."""
     heads = [*((b, 0) for b in range(prod(problem.batch))), *((0, h) for h in range(1, problem.n_heads))]
     for level in (1, 2, 3):  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = _Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked
             for b, h in heads:
-                scores, *tokens = made_up(q, problem)
+                scores, *tokens = arguments = made_up(q, problem)
+                noticing.made = {id(x): x for x in arguments}
                 with noticing:
                     answer(score_mod, level, (scores, b, h, *tokens))
-                noticing.made.clear()
             break
-    return list(noticing.found.values())
+    return noticing
 
 
 class _Noticing(TorchFunctionMode):
-    """Notes the tensors that results need gradients of, and that no operation has made."""
+    """Notes the tensors that are `used`, and that no operation has made. Those that get gradients are `found`."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.used: dict[int, Array] = {}
         self.found: dict[int, Array] = {}
         self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
 
@@ -99,9 +124,11 @@ class _Noticing(TorchFunctionMode):
         """Run an operation of PyTorch."""
         inputs, result = _tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
         new = _tensors_in(result)
+        used = {id(x): x for x in inputs if id(x) not in self.made}
+        self.used |= used
         if any(x.requires_grad for x in new):
-            self.found |= {id(x): x for x in inputs if x.requires_grad and id(x) not in self.made}
-        self.made |= {id(x): x for x in new if id(x) not in self.found}
+            self.found |= {number: x for number, x in used.items() if x.requires_grad}
+        self.made |= {id(x): x for x in new if id(x) not in self.used}
         return result
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Never, cast
 
 import torch
 
+from cqs.autograd.captured import Uses
 from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
 from cqs.backend.arrays import is_tensor
 from cqs.errors import BackendError, OptionError
@@ -33,6 +34,8 @@ class Options:
         Options of `cqs.attention`, except for those of `Changing`.
     is_relative : bool
         Whether the bias is the table of a `Relative`.
+    uses : Uses or None
+        The tensors that a `score_mod` uses.
     dropout : function or None
         Function of a seed that returns a further mask: the pairs that dropout keeps, or the others.
     answers : dict
@@ -41,6 +44,7 @@ class Options:
 
     keywords: dict[str, Any]
     is_relative: bool
+    uses: Uses | None
     dropout: Callable[[int], Mask] | None = None
     answers: dict[str, str] = field(default_factory=dict)
 
@@ -123,14 +127,11 @@ class Attention(_Function):
         kept = (*output, *arguments[:_N_INPUTS])
         ctx.save_for_backward(*(x if is_tensor(x) else None for x in kept))
         ctx.others = [None if is_tensor(x) else x for x in kept]
-        ctx.versions = [(x, x._version) for x in arguments[_N_INPUTS:]]  # which count changes in place
         ctx.set_materialize_grads(False)  # so that the gradient of an unused log-sum-exp is None
 
     @staticmethod
     def backward(ctx: Any, dout: Array | None, dlse: Array | None) -> Results:
         """Return the gradients of all arguments."""
-        if any(x._version != version for x, version in ctx.versions):
-            _refuse_changed("score_mod")
         if any(x is not None and torch._C._functorch.is_legacy_batchedtensor(x) for x in (dout, dlse)):
             rule, got = "be one gradient", "several, as with `vectorize=True` or `is_grads_batched=True`"
             raise BackendError.of("dout", rule, got, "leave that out, or use `torch.func.jacrev` or `torch.vmap`")
@@ -157,6 +158,8 @@ class Gradients(_Function):
     ) -> Results:  # fmt: skip
         """Compute the gradients that `cqs.autograd.passes.backward` returns."""
         x = Inputs(*inputs)
+        if options.uses is not None and options.uses.have_changed():
+            _refuse_changed("score_mod")
         for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
             if answer != options.answers[name]:
                 _refuse_changed(name)
@@ -177,6 +180,9 @@ class RoundingErrors(_Function):
 
 
 def _refuse_changed(name: str) -> Never:
-    rule, got = "not change before gradients are computed", "a function that now has other results"
-    remedy = "keep what it uses: a copy of a tensor, or a variable as a default value, `width=width`"
+    rule, got = (
+        "not change before gradients are computed",
+        "a function that now has other results, or uses other tensors",
+    )
+    remedy = "keep what it uses: a copy of a tensor, or a variable as a default value, `width=width` or `w=self.w`"
     raise OptionError.of(name, rule, got, remedy)

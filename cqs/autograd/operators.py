@@ -118,14 +118,18 @@ def attend(
     are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
     if not (is_known and is_without and are_tensors and _is_plain(options)):
         return None
-    if is_transformed_by_torch():  # `torch.func` cannot differentiate such operators
-        return None
+    if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
+        return None  # `torch.func` cannot differentiate such operators
     q, k, v = in_autocast(q, k, v)
     whole: list[int] = []
     real: list[float] = []
     text = _as_text(_without_numbers(options, whole, real))
     out, lse = attention(q, k, v, mask, sink_logits, bias, whole, real, text)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _is_differentiated(x: Array | None) -> bool:
+    return x is not None and bool(torch._C._functorch.is_gradtrackingtensor(x))
 
 
 _LARGE = 1 << 63  # operators take numbers of 64 bits; larger ones, such as seeds, stay in the text

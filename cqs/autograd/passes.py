@@ -77,8 +77,8 @@ def backward(
     import torch
 
     q, k, v, out, lse = (x.detach() for x in saved)
-    dout = (torch.zeros_like(out) if dout is None else dout.detach()).to(q.dtype)
-    dlse = None if dlse is None else dlse.detach()
+    dout, dlse = (None if x is None or x._is_zerotensor() else x.detach() for x in (dout, dlse))  # those have no memory
+    dout = torch.zeros_like(out, dtype=q.dtype) if dout is None else dout.to(q.dtype)
     all_options = options | changing.options()
     sinks = all_options.pop("sink_logits")
     score_mod: Any = all_options.get("score_mod")  # operators have none

@@ -31,11 +31,13 @@ __all__ = [
     "can_replace",
     "dtype_of",
     "is_cupy",
+    "is_dual",
     "is_numpy",
     "is_of_jax",
     "is_out_of_memory",
     "is_tensor",
     "is_writeable",
+    "may_have_derivative",
     "may_overlap",
     "namespace_of",
     "on_host",
@@ -211,6 +213,22 @@ def row_dots(a: Array, b: Array, dtype: DType) -> Array:
     return dots
 
 
+def may_have_derivative(x: Any) -> bool:
+    """Whether this is a tensor that loses something as a plain number: a gradient, a tangent, or a mapped axis.
+
+    Every tensor of a transform of `torch.func` counts, since it only tells about the innermost transform.
+    """
+    if not is_tensor(x):
+        return False
+    torch: Any = sys.modules["torch"]
+    return bool(x.requires_grad or torch._C._functorch.is_functorch_wrapped_tensor(x) or is_dual(x))
+
+
+def is_dual(tensor: Array) -> bool:
+    """Whether a tensor has a tangent of PyTorch's forward mode."""
+    return sys.modules["torch"].autograd.forward_ad.unpack_dual(tensor).tangent is not None
+
+
 def refuse_gradients(**arrays: Array) -> None:
     """Refuse arrays that require gradients, since gradients do not pass through this computation.
 
@@ -225,7 +243,7 @@ def refuse_gradients(**arrays: Array) -> None:
         if getattr(array, "requires_grad", False):
             rule = "not require gradients, which only `cqs.autograd.attention` passes on"
             raise BackendError.of(name, rule, "requires_grad=True", f"give `{name}.detach()`, or call that")
-        if is_tensor(array) and sys.modules["torch"].autograd.forward_ad.unpack_dual(array).tangent is not None:
+        if is_tensor(array) and is_dual(array):
             rule, remedy = "not have a forward-mode derivative, which would be lost", f"give `{name}.detach()`"
             raise BackendError.of(name, rule, "a dual tensor", remedy)
 
