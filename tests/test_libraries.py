@@ -212,12 +212,6 @@ def test_nested_tensors_are_refused(layout: str) -> None:
             call(nested, nested, nested)
 
 
-def test_a_causal_mask_of_pytorch_for_other_lengths_is_refused() -> None:
-    mask, q, k = pytest.importorskip("torch.nn.attention.bias").causal_lower_right(3, 7), *np.ones((2, 1, 10, 2))
-    with pytest.raises(cqs.errors.ShapeError, match="10 queries and 10 keys, got one for 3 and 7"):
-        cqs.attention(q, k, k, mask=mask)
-
-
 @pytest.mark.parametrize("variant", ["causal_lower_right", "causal_upper_left"])
 def test_causal_masks_of_torch_are_rules(variant: str) -> None:
     torch = pytest.importorskip("torch")

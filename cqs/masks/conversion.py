@@ -38,8 +38,8 @@ def as_mask(name: str, value: Any) -> Mask:
     if isinstance(value, Mask):
         return value
     if is_causal_bias(value):
-        T, S = value.seq_len_q, value.seq_len_kv
-        return _CausalOfLength(S - T, (T, S)) if value.variant.name == "LOWER_RIGHT" and T != S else Causal()
+        is_at_bottom_right = value.variant.name == "LOWER_RIGHT"
+        return Causal(value.seq_len_kv - value.seq_len_q if is_at_bottom_right else 0)
     if callable(getattr(value, "mask_mod", None)):
         return _of_block_mask(value)
     if isinstance(value, type) and issubclass(value, Mask):
@@ -117,17 +117,3 @@ class _BlocksOfLength(Blocks):
         if layout.ndim == 4 and len(batch) > 1:  # FlexAttention has one batch dimension
             layout = layout.reshape(*batch, *layout.shape[1:])
         return Blocks(layout, self.size).bind(batch, n_heads, n_queries, n_keys)
-
-
-@dataclass(frozen=True, slots=True)
-class _CausalOfLength(Causal):
-    """`Causal` for a number of queries and of keys. For others, its diagonal would not end in the corner."""
-
-    lengths: tuple[int, int] = (0, 0)
-
-    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Return plain `Causal`, or raise a `ShapeError` if the mask was made for other lengths."""
-        if self.lengths != (n_queries, n_keys):
-            rule, got = f"be made for {n_queries} queries and {n_keys} keys", "one for {} and {}".format(*self.lengths)
-            raise ShapeError.of("mask", rule, got, f"write `causal_lower_right({n_queries}, {n_keys})`")
-        return Causal(self.offset)
