@@ -228,7 +228,7 @@ def attention(
         report.start(call.plan)
         with (
             abandoned_on_error(call.target.open()) as output,
-            closing(Tiler(call.plan, output, call.sink_logits, report.emit)) as tiler,
+            closing(Tiler(call.plan, output, call.sink_logits, report.emit, keeps_rest=False)) as tiler,
         ):
             accepting = threading.RLock()  # so that progress is reported in order
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
-from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
+from cqs.masks import And, Causal, Documents, Mask, NoMask, Not, Or, is_json, mask_from_dict
 from cqs.masks.conversion import as_mask
 from cqs.types import Array, DType
 from cqs.units import shortened
@@ -166,9 +166,9 @@ class AttentionProblem:
     def signature(self) -> str:
         """A short text that differs between problems, and is the same in every process.
 
-        Masks with arrays or functions are only told apart by their types.
+        Parts of a mask that have arrays or functions are only told apart by their types.
         """
-        mask = repr(self.mask) if is_json(self.mask) else type(self.mask).__name__
+        mask = _described(self.mask)
         if len(mask) > _MOST_OF_MASK:
             mask = f"{shortened(mask, _MOST_OF_MASK)} with the checksum {crc32(mask.encode()):08x}"
         q, _, v = self.input_shapes.values()
@@ -210,6 +210,13 @@ class AttentionProblem:
         _check_shapes({name: _checked_shape(name, x) for name, x in inputs.items()})
         _check_dtypes({name: dtype_name(x) for name, x in inputs.items()})
         return problem
+
+
+def _described(mask: Mask) -> str:
+    if is_json(mask):
+        return repr(mask)
+    parts = (mask.left, mask.right) if isinstance(mask, And | Or) else (mask.mask,) if isinstance(mask, Not) else ()
+    return f"{type(mask).__name__}({', '.join(map(_described, parts)) or '...'})"
 
 
 def _checked_shape(name: str, array: Array) -> tuple[int, ...]:

@@ -6,7 +6,7 @@ from time import perf_counter
 
 import numpy as np
 
-from cqs.backend.arrays import dtype_of, is_numpy, namespace_of, plain_arithmetic
+from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, plain_arithmetic
 from cqs.checks import check_listener
 from cqs.errors import DTypeError, OptionError, ShapeError, TileError
 from cqs.events import BytesWritten, Emit, ResultMerged
@@ -42,6 +42,9 @@ class Tiler:
         them.
     emit : function, optional
         Function that is called with every `cqs.events.Event`.
+    keeps_rest : bool
+        Whether to keep the rounding errors of the log-sum-exp, for a later `merge`. They take as much memory as it
+        does, which the plan does not count.
 
     Notes
     -----
@@ -52,7 +55,14 @@ class Tiler:
     they cannot be added to another Tiler.
     """
 
-    def __init__(self, plan: Plan, out: Array | Output, sink_logits: Array | None = None, emit: Emit = None) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        out: Array | Output,
+        sink_logits: Array | None = None,
+        emit: Emit = None,
+        keeps_rest: bool = True,
+    ) -> None:
         if not isinstance(plan, Plan):
             raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "make one by `cqs.plan` or `Scheduler`")
         check_listener("emit", emit)
@@ -81,9 +91,11 @@ class Tiler:
         self._device = like.device
         self._emit = emit
         is_in_place = isinstance(self._output, ArrayOutput) and like.dtype == dtype and not plan.keeps_sums_on_device
-        keeps_lse = plan.setting.keeps_lse or (is_in_place and not plan.completes_each)
+        sums_in_place = is_in_place and not plan.completes_each
+        keeps_lse = plan.setting.keeps_lse or sums_in_place
         lse = xp.full(problem.lse_shape, -xp.inf, dtype=dtype, device=like.device) if keeps_lse else None
-        self._total = Partial(like if is_in_place else None, lse)  # of all rows
+        has_rest = keeps_lse and (keeps_rest or sums_in_place) and not is_cupy(xp)
+        self._log_sums = LogSum(lse, xp.zeros_like(lse) if has_rest else None)
         self._sums = None if plan.completes_each else self._new_sums(is_in_place)
         self._sink_logits = sink_logits
         self._results = InOrder[TaskResult](plan)
@@ -119,7 +131,7 @@ class Tiler:
         return self._results.n_added
 
     def result(self) -> Partial:
-        """Return the output, and its log-sum-exp with `rest`, which are None if the plan does not keep them.
+        """Return the output, and its log-sum-exp, which is None if the plan does not keep it.
 
         Raises
         ------
@@ -127,12 +139,13 @@ class Tiler:
             If a task is missing. The message names its first tile.
         """
         self._results.check_complete()
-        return Partial(self._output.finish(), self._total.lse, self._total.rest)
+        return Partial(self._output.finish(), *self._log_sums)
 
     def _new_sums(self, is_in_place: bool) -> Sums:
         problem, merge = self._plan.problem, KERNELS[self._plan.setting.kernel].merge
         if is_in_place:
-            return OutputSums(merge, self._xp, self._total)
+            assert isinstance(self._output, ArrayOutput)
+            return OutputSums(merge, self._xp, Partial(self._output.array, *self._log_sums))
         if self._plan.setting.is_spilled and not self._plan.setting.devices:
             path = getattr(self._output, "path", None)
             return FileSums(
@@ -201,7 +214,7 @@ class Tiler:
             _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
         if not isinstance(self._sums, OutputSums):  # else the rows are in their place
             place = (*((...,) if lead is None else lead), slice(rows.start, rows.stop))
-            for kept, numbers in ((self._total.lse, partial.lse), (self._total.rest, partial.rest)):
+            for kept, numbers in zip(self._log_sums, (partial.lse, partial.rest), strict=True):
                 if kept is not None and numbers is not None:
                     kept[place] = numbers
             if not self._round_into_output(lead, rows, partial.out):

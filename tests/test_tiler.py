@@ -330,6 +330,7 @@ def test_the_result_has_the_rounding_error_of_its_log_sum_exp(workers: int, dtyp
     [
         ({}, {"scale": 1.0}),
         ({"mask": Causal()}, {"mask": Causal(1)}),
+        ({"mask": Causal() & np.ones((T, T), bool)}, {"mask": Causal(1) & np.ones((T, T), bool)}),
         ({"mask": np.ones((T, T), bool) ^ np.eye(T, dtype=bool)}, {}),
         ({"mask": Documents([0] * 99 + [30, 30] + [0] * 99)}, {"mask": Documents([0] * 99 + [31, 29] + [0] * 99)}),
     ],

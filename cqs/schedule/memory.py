@@ -227,12 +227,12 @@ class _Call:
 def _output_bytes(p: AttentionProblem, setting: Setting) -> int:
     rows, wide = prod(p.lse_shape), DTYPES[p.accumulator_dtype].itemsize
     output = rows * p.value_width * DTYPES[setting.output_dtype or p.dtype].itemsize if setting.output == "new" else 0
-    return output + rows * wide * setting.n_sums * setting.keeps_lse
+    return output + rows * wide * setting.keeps_lse
 
 
 def _sums_bytes(p: AttentionProblem, setting: Setting, call: _Call, sizes: TaskSizes, rows_pending: int) -> int:
     if setting.is_in_place(p):  # only the log-sum-exps and their rounding errors need extra memory
-        n_sums = setting.n_sums if rows_pending and not setting.keeps_lse else 0
+        n_sums = setting.n_sums - setting.keeps_lse if rows_pending else 0
         return n_sums * prod(p.lse_shape) * call.wide
     # rows are converted before they are written, unless the output has the accumulator dtype
     converted = DTYPES[setting.output_dtype or p.dtype].itemsize != call.wide
