@@ -320,3 +320,12 @@ def test_inputs_and_output_may_be_parts_of_one_file(tmp_path: Path) -> None:
     out = np.load(tmp_path / "all.npy", mmap_mode="r+")[3]
     cqs.attention(q, k, v, out=out)
     np.testing.assert_array_equal(out, cqs.attention(*x[:3]))
+
+
+@needs_unix
+def test_mapped_files_may_have_been_removed(tmp_path: Path) -> None:
+    x, out, bias = (np.memmap(tmp_path / name, np.float32, "w+", shape=(1, 4, 4)) for name in ("x", "out", "bias"))
+    x[...] = 1
+    for path in tmp_path.iterdir():
+        path.unlink()
+    assert (cqs.attention(x, x, x, bias=bias, out=out) == 1).all()

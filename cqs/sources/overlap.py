@@ -98,8 +98,8 @@ def _mapped(array: Any) -> Any:
 def _share_bytes(a: Any, b: Any) -> bool:
     """Whether two memory-mapped arrays overlap in the same file. False if one of them is not mapped."""
     maps, ends = (_mapped(a), _mapped(b)), []
-    if any(mapped is None for mapped in maps) or not Path(maps[0].filename).samefile(maps[1].filename):
-        return False
+    if any(mapped is None for mapped in maps) or not is_in(*(Path(mapped.filename) for mapped in maps)):
+        return False  # `is_in` also knows files that were removed after they were mapped
     for array, mapped in zip((a, b), maps, strict=True):
         begin = mapped.offset - byte_bounds(mapped)[0]
         ends.append([begin + end for end in byte_bounds(array)])

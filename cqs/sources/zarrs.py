@@ -297,11 +297,11 @@ def _to_send(array: Any, name: str) -> Any:
     Raises
     ------
     SourceError
-        If it is in a ZIP file that is open for writing, which Zarr would empty by opening it there again.
+        If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it.
     """
     is_zip = isinstance(array.store, import_zarr().storage.ZipStore)
-    if is_zip and not array.store.read_only:
-        rule, got = "be readable in other processes", "a ZIP file that is open for writing"
+    if is_zip and getattr(array.store, "_zmode", None) in ("w", "x"):
+        rule, got = "be readable in other processes", "a ZIP file that is being created"
         raise SourceError.of(name, rule, got, "close it, and open it with mode 'r'")
     attribute = "path" if is_zip else "root"
     place = getattr(array.store, attribute, None)
