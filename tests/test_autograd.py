@@ -206,8 +206,7 @@ def test_the_default_dtype_of_torch_does_not_matter(default: Any) -> None:
         out = attention(q, q, q)
     finally:
         torch.set_default_dtype(torch.float32)
-    ((attending, _),) = out.grad_fn.next_functions  # before the output is rounded
-    assert attending.saved_tensors[0].dtype == torch.float32
+    assert out.grad_fn.saved_tensors[0].dtype == torch.float32
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")  # used by torch itself
@@ -271,7 +270,16 @@ def test_a_gradient_that_pytorch_knows_to_be_zero_has_no_memory() -> None:
 
 def test_a_mask_from_inference_may_be_used_for_training() -> None:
     with torch.inference_mode():
-        mask = torch.ones(30, 30, dtype=torch.bool).tril()
+        mask = torch.ones(30, 30, dtype=torch.bool).tril().expand(2, 30, 30)
     x = torch.randn(2, 30, 8, requires_grad=True)
     outputs = attention(x, x, x, mask=mask), attention(x, x, x, is_causal=True)
+    assert outputs[0].grad_fn.saved_tensors[7].untyped_storage().nbytes() == 30 * 30
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+@pytest.mark.parametrize("array", [np.array, torch.tensor])
+def test_a_step_counter_may_be_the_seed(array: Any) -> None:
+    x, step = torch.randn(2, 30, 8, requires_grad=True), array(3)
+    outputs = [attention(x, x, x, dropout_p=0.5, seed=seed) for seed in (step, 3)]
+    step += 1
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))

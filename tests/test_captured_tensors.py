@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from typing import Any
 
 import pytest
@@ -223,6 +224,28 @@ def test_one_changed_number_of_a_constant_tensor_is_noticed() -> None:
     of_keys[107] = 4
     with pytest.raises(OptionError, match="`score_mod` must not change"):
         out.sum().backward()
+
+
+def test_writes_that_do_not_change_a_function_are_allowed() -> None:
+    x, w = torch.randn(1, 12, 4, requires_grad=True), torch.ones(1, requires_grad=True)
+    rows, n_calls = torch.randn(2, 12), torch.zeros(())
+
+    def function(score: Any, b: int, h: int, i: Any, j: Any, row: Any = rows[0]) -> Any:
+        n_calls.add_(1)
+        return score * w + row[j]
+
+    expected = torch.autograd.grad(attention(x, x, x, score_mod=function).sum(), (x, w))
+    out = attention(x, x, x, score_mod=function)
+    rows[1] = 5
+    rows[0] = rows[0].clone()
+    torch.testing.assert_close(torch.autograd.grad(out.sum(), (x, w)), expected)
+
+
+def test_a_function_may_cache_what_it_computes_of_a_trained_tensor() -> None:
+    x, w = torch.randn(2, 12, 4), torch.ones(2, requires_grad=True)
+    factors = [cache(lambda: w.exp()), lambda: w.exp()]
+    outputs = (attention(x, x, x, score_mod=lambda score, b, h, i, j, f=f: score * f()[h]) for f in factors)
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), w) for out in outputs))
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's forward mode

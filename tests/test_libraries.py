@@ -2,6 +2,7 @@
 
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import array_api_strict
@@ -226,3 +227,19 @@ def test_causal_masks_of_torch_are_rules(variant: str) -> None:
         torch.testing.assert_close(call(q, k, v, mask=mask), expected)
         with pytest.raises(OptionError, match="`bias` must be numbers to add, got a causal mask of PyTorch; give it"):
             call(q, k, v, bias=mask)
+
+
+def test_jax_keeps_a_scale_whose_array_changes_before_the_backward_pass() -> None:
+    jax = pytest.importorskip("jax")
+    x, scale = jax.random.normal(jax.random.key(0), (2, 12, 4)), np.array(0.5)
+    passes = [jax.vjp(lambda x, s=s: cqs.jax.attention(x, x, x, scale=s), x)[1] for s in (scale, 0.5)]
+    scale *= 2
+    np.testing.assert_array_equal(*(backward(x) for backward in passes))
+
+
+def test_a_distributed_tensor_is_refused_with_what_to_give() -> None:
+    distributed = pytest.importorskip("torch.distributed.tensor")
+    x = distributed.DTensor._make_wrapper_subclass(distributed.DTensor, (2, 12, 4))  # without a group of processes
+    x._spec = SimpleNamespace(placements=())
+    with pytest.raises(cqs.errors.BackendError, match=r"`DTensor`.*`q.to_local\(\)`"):
+        cqs.attention(x, x, x)

@@ -138,7 +138,7 @@ def attention(
 
     q, k, v = in_autocast(q, k, v)
     problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
-    _check_dropout(dropout_p, seed)
+    seed = _checked_seed(dropout_p, seed)
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
     uses = None
     if score_mod is not None:  # here, where gradients are on
@@ -153,20 +153,16 @@ def attention(
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
 
-def _check_dropout(p: float, seed: int | None) -> None:
+def _checked_seed(p: float, seed: int | None) -> int | None:
+    """Check the options of dropout. Return the seed as an int, which cannot change before the backward pass."""
     if fraction("dropout_p", p, "as in `dropout_p=0.1`") == 1:
         raise OptionError.of("dropout_p", "be less than 1, which would drop everything", p, "as in `dropout_p=0.1`")
-    if seed is not None:
-        whole_number("seed", seed, 0, "as in `seed=1`, or leave it out")
+    return None if seed is None else whole_number("seed", seed, 0, "as in `seed=1`, or leave it out")
 
 
 def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:
     """Copy the arrays of a mask that the caller could change before the backward pass, except a tensor."""
-    import torch
-
-    if mask is None:
-        return None
-    if isinstance(mask, torch.Tensor) and not is_causal_bias(mask):  # PyTorch notices changes, unless it has no version
-        return mask.clone() if mask.is_inference() and torch.is_grad_enabled() else mask
+    if mask is None or (is_tensor(mask) and not is_causal_bias(mask)):
+        return mask
     rule = as_mask("mask", mask)
     return deepcopy(rule) if any(array.flags.writeable for array in rule.arrays) else rule

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from math import prod
 from typing import Any
 
@@ -9,7 +10,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from cqs.backend.arrays import is_dual
+from cqs.backend.arrays import is_dual, may_have_derivative
 from cqs.caller_functions import answer
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
@@ -19,6 +20,8 @@ from cqs.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
 __all__ = ["CapturingMod", "Uses", "prepared"]
+
+_MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
 
 
 class CapturingMod(Capturing):
@@ -60,19 +63,39 @@ class Uses:
     """
 
     def __init__(self, score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
-        self._call = score_mod, q.detach().new_empty(0), problem
-        noticed = _noticed(*self._call)
-        self.trained = list(noticed.found.values())
-        self._versions = [(x, x._version) for x in noticed.used.values() if not x.is_inference()]
+        self._notice = partial(_noticed, score_mod, q.detach().new_empty(0), problem)
+        heads = [*((b, 0) for b in range(prod(problem.batch))), *((0, h) for h in range(1, problem.n_heads))]
+        noticed, self._heads = self._notice(heads), [heads[0], heads[-1]]
         if any(map(is_dual, noticed.used.values())):
             rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
             raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
+        self.trained = list(noticed.found.values())
+        self._versions = [x._version for x in self.trained]
+        self._copies = [(x, x._version, x.clone()) for x in noticed.used.values() if _is_small_constant(x)]
+        self._needed: set[int] = set()
+
+    def settle(self) -> None:
+        """Note that the forward pass is over. What the function itself has written or cached until now is no change."""
+        self._copies = [(x, version, copy) for x, version, copy in self._copies if x._version == version]
+        self._needed = self._trained_in_use()
 
     def have_changed(self) -> bool:
         """Whether a tensor was written to, or the function uses another in place of one that is trained."""
-        if any(x._version != version for x, version in self._versions):
-            return True
-        return bool(self.trained) and not _noticed(*self._call).used.keys() >= set(map(id, self.trained))
+        # a version also changes if equal numbers are written, or another part of the same memory
+        written = ((x, copy) for x, version, copy in self._copies if x._version != version)
+        return (
+            self._versions != [x._version for x in self.trained]
+            or not all(torch.allclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in written)
+            or not self._needed <= self._trained_in_use()
+        )
+
+    def _trained_in_use(self) -> set[int]:
+        return self._notice(self._heads).used.keys() & map(id, self.trained) if self.trained else set()
+
+
+def _is_small_constant(x: Array) -> bool:
+    is_plain = x.layout == torch.strided and not (may_have_derivative(x) or x.is_inference())
+    return is_plain and x.numel() <= _MOST_COPIED
 
 
 def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine) -> tuple[ScoreMod, Uses | None]:
@@ -96,9 +119,10 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     return checked, uses
 
 
-def _noticed(score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> "_Noticing":
-    """Call a function for some pairs, and return the tensors that it used."""
-    heads = [*((b, 0) for b in range(prod(problem.batch))), *((0, h) for h in range(1, problem.n_heads))]
+def _noticed(
+    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]]
+) -> "_Noticing":
+    """Call a function for a pair of some batch entries and heads, and return the tensors that it used."""
     for level in (1, 2, 3):  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = _Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked

@@ -74,11 +74,11 @@ _N_INPUTS = len(Inputs._fields)
 
 
 def attend(options: Options, inputs: Inputs) -> tuple[Array, Array]:
-    """Return output and log-sum-exp in the dtype of sums, with gradients."""
+    """Return output and log-sum-exp, with gradients."""
     score_mod = options.keywords["score_mod"]
     captured = score_mod.function.tensors if leaves_of(score_mod) else ()
-    results: tuple[Array, Array] = cast(Any, Attention).apply(options, *inputs, *captured)
-    return results
+    out, lse, _ = cast(Any, Attention).apply(options, *inputs, *captured)
+    return out, lse
 
 
 def rounding_errors(options: Options, inputs: Inputs, lse: Array) -> Array:
@@ -114,23 +114,34 @@ class Attention(_Function):
 
     @staticmethod
     def forward(options: Options, *arguments: Any) -> Results:
-        """Compute output and log-sum-exp in the dtype of sums, from `Inputs` and the tensors of a `score_mod`."""
+        """Compute output and log-sum-exp from `Inputs` and the tensors of a `score_mod`.
+
+        The third result is the output before it was rounded to 16 bits, or None. Only results can be saved.
+        """
         x = Inputs(*arguments[:_N_INPUTS])
-        results = forward(x.q, x.k, x.v, *options.of_pass(x))
+        out, lse = forward(x.q, x.k, x.v, *options.of_pass(x))
         options.answers.update(answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v))
-        return results
+        if options.uses is not None:
+            options.uses.settle()
+        return (out, lse, None) if out.dtype == x.q.dtype else (out.to(x.q.dtype), lse, out)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
         """Keep what the backward pass needs. PyTorch raises an error if a saved tensor is changed before that."""
         ctx.options, *arguments = inputs
-        kept = (*output, *arguments[:_N_INPUTS])
+        (out, lse, wide), x = output, Inputs(*arguments[:_N_INPUTS])
+        if wide is not None:
+            ctx.mark_non_differentiable(wide)
+        if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
+            once = x.mask[tuple(slice(None if stride else 1) for stride in x.mask.stride())]
+            x = x._replace(mask=once.clone().expand(x.mask.shape))
+        kept = (out if wide is None else wide, lse, *x)
         ctx.save_for_backward(*(x if is_tensor(x) else None for x in kept))
         ctx.others = [None if is_tensor(x) else x for x in kept]
         ctx.set_materialize_grads(False)  # so that the gradient of an unused log-sum-exp is None
 
     @staticmethod
-    def backward(ctx: Any, dout: Array | None, dlse: Array | None) -> Results:
+    def backward(ctx: Any, dout: Array | None, dlse: Array | None, _: None) -> Results:
         """Return the gradients of all arguments."""
         if any(x is not None and torch._C._functorch.is_legacy_batchedtensor(x) for x in (dout, dlse)):
             rule, got = "be one gradient", "several, as with `vectorize=True` or `is_grads_batched=True`"
