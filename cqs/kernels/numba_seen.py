@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import NamedTuple
+from itertools import groupby, pairwise
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from cqs.kernels.numba_pairs import table_of_pairs
 from cqs.kernels.numba_spans import SPAN_BYTES, table_of_spans
 from cqs.kernels.numba_steps import segments_of_step, table_of_steps
 from cqs.kernels.numba_tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
+from cqs.kernels.numba_whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
@@ -77,8 +78,26 @@ class BlockTables:
 
         A block that sees too much for one table is yielded as its range of rows; `steps` returns its tables.
         """
+        may_be_whole = self.region.mask.has_edges and self._are_runs_chunks
+        runs = whole_runs(self.region, blocks, self.most_keys) if may_be_whole else [None] * len(blocks)
+        if None in runs and sum(map(len, blocks)) <= self._most_rows:  # one table is faster than several
+            yield from self._by_rows(blocks)
+            return
+        for is_masked, pairs in groupby(zip(blocks, runs, strict=True), lambda pair: pair[1] is None):
+            if is_masked:
+                yield from self._by_rows([rows for rows, _ in pairs])
+            else:
+                yield table_of_whole_runs(self.region, cast(list[tuple[range, Runs]], list(pairs)))
+
+    @property
+    def _most_rows(self) -> int:
+        """Number of rows that may be analysed together."""
+        return max(self.most_bytes // (SPAN_BYTES * max(len(self.sizes), 1)), 1)
+
+    def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
+        """Do what `of` does, by asking the mask about as many rows at a time as memory allows."""
         together: list[range] = []
-        n_rows, most = 0, max(self.most_bytes // (SPAN_BYTES * max(len(self.sizes), 1)), 1)  # analysed together
+        n_rows, most = 0, self._most_rows
         n_segments = segments_of_step(self.region)  # each takes as much memory as a row
         for rows in blocks:
             n_rows += len(rows) + n_segments
@@ -100,7 +119,11 @@ class BlockTables:
     @property
     def takes_all_keys(self) -> bool:
         """Whether the runs of keys are the chunks, and there are at most `most_keys` keys."""
-        return [len(keys) for keys in self.region.keys] == list(self.sizes) and self.region.n_columns <= self.most_keys
+        return self._are_runs_chunks and self.region.n_columns <= self.most_keys
+
+    @property
+    def _are_runs_chunks(self) -> bool:
+        return [len(keys) for keys in self.region.keys] == list(self.sizes)
 
     @property
     def _is_small(self) -> bool:

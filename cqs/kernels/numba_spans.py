@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from cqs.kernels.numba_tables import ALL_SEEN, BOUNDED, Tables
+from cqs.kernels.numba_tables import BOUNDED, Tables
 from cqs.kernels.region import Region
 from cqs.types import Booleans, Integers
 
@@ -33,8 +33,6 @@ def table_of_spans(
     """
     if [len(keys) for keys in region.keys] != list(sizes):
         return None
-    if not entries and region.mask.has_edges and region.is_full:
-        return _table_of_all(region, blocks) if region.n_columns <= most_keys else None
     ends = np.array([(rows.start, rows.stop) for rows in blocks], np.int64)
     rows, heights = _rows_to_ask(region, ends)
     spans = region.spans(rows, entries)
@@ -61,15 +59,6 @@ def table_of_spans(
         begins=True,
         ends=True,
     )
-
-
-def _table_of_all(region: Region, blocks: Sequence[range]) -> Tables:
-    """Return the table of blocks that see all keys, as in decoding, where each call has other sizes."""
-    has_scores = region.scores is not None
-    pieces = [(j, 0, len(keys), ALL_SEEN, 0, keys.start * has_scores) for j, keys in enumerate(region.keys) if keys]
-    of_blocks = np.array([(rows.start, rows.stop, 0, len(pieces)) for rows in blocks], np.int64)
-    of_pieces = np.array(pieces, np.int64).reshape(-1, 6)
-    return Tables(of_blocks, of_pieces, np.empty(0, np.int32), np.empty(0, bool), begins=True, ends=True)
 
 
 def _rows_to_ask(region: Region, ends: Integers) -> tuple[Integers, Integers]:
