@@ -18,7 +18,7 @@ from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.errors import OptionError
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, SlidingWindow
 from cqs.schedule import call_shape
-from cqs.scores import ALiBi
+from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact_gradients
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -49,6 +49,17 @@ def check(qkv: Arrays, bias: Any, how: dict[str, Any] | None = None, **options: 
     assert found.dbias.dtype == bias.dtype
     assert_exact_gradients(found, dout_for(qkv[0], qkv[2]), *qkv, bias=bias, **options)
     return found
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (40, 1), (1, 40), (79,)], ids=str)
+def test_sums_of_huge_gradients_of_scores_do_not_overflow(shape: tuple[int, ...]) -> None:
+    """Compiled loops scale them up. At some size, they are finite, and so are dq and dk, but their sums are not."""
+    small, signs = np.zeros((1, 40, 1), np.float32), np.repeat(np.float32([1, -1]), 20)[None, :, None]
+    bias = np.zeros(shape, np.float32) if len(shape) == 2 else Relative(np.zeros(shape, np.float32))
+    for size in 2.0 ** np.arange(85, 115, dtype=np.float32):
+        found = gradients([small, small, size * signs], bias, {"dout": np.ones_like(small)})
+        expected = gradients([small, small, signs], bias, {"dout": np.ones_like(small)})
+        np.testing.assert_allclose(found.dbias / size, expected.dbias, atol=1e-4)
 
 
 @given(problem=problems(dtypes=("float32", "float64")), axes=st.data(), kernel=st.sampled_from(KERNELS))

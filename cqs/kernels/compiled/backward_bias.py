@@ -12,7 +12,7 @@ from .vectors import LANES, VECTOR_BYTES, compiled, load, spread, store, transpo
 
 __all__ = ["BiasSums", "add_to_bias", "add_to_diagonals"]
 
-_ZERO, _LOWER = as_real(0), as_real(2.0**-LIFT)
+_ZERO, _LOWER, _NAN = as_real(0), as_real(2.0**-LIFT), as_real(np.nan)
 
 
 class BiasSums(NamedTuple):
@@ -29,6 +29,14 @@ _SUMS_TYPE = types.NamedUniTuple(int64, 3, BiasSums)
 @compiled(void(REAL, int64))
 def _add(number, place):
     write(read(place, _ZERO) + number * _LOWER, place)
+
+
+@compiled(void(REAL, int64, int64))
+def _add_sum(total, place, dtile):
+    """Add a sum of lifted numbers. If it has overflowed, spoil the tile, so that array code computes it again."""
+    _add(total, place)
+    if not np.isfinite(total):
+        write(_NAN, dtile)
 
 
 @compiled(REAL(int64))
@@ -80,14 +88,14 @@ def add_to_bias(dtile, n_keys, n_lanes, sums, vector):
                 total = total + load(dtile + i * ROW + lane * ITEM)
             store(total, vector)
             for j in range(min(LANES, n_lanes - lane)):
-                _add(read(vector + j * ITEM, _ZERO), sums.place + (lane + j) * sums.row)
+                _add_sum(read(vector + j * ITEM, _ZERO), sums.place + (lane + j) * sums.row, dtile)
         return
     for i in range(n_keys):
         total = spread(_ZERO)
         for lane in range(0, n_lanes, LANES):  # lanes that fill the last vector have gradients of 0
             total = total + load(dtile + i * ROW + lane * ITEM)
         store(total, vector)
-        _add(_sum_of_vector(vector), sums.place + i * sums.item)
+        _add_sum(_sum_of_vector(vector), sums.place + i * sums.item, dtile)
 
 
 @compiled(void(int64, int64, int64, _SUMS_TYPE, int64, int64))
@@ -122,4 +130,4 @@ def add_to_diagonals(dtile, n_keys, n_lanes, sums, tokens, room):
             store(load(diagonals + lane * ITEM) + load(row + lane * ITEM), diagonals + lane * ITEM)
     last = sums.place + first * sums.row + (n_keys - 1) * sums.item  # the last key and the first lane
     for n in range(n_keys + n_lanes - 1):
-        _add(read(room + n * ITEM, _ZERO), last + n * sums.row)
+        _add_sum(read(room + n * ITEM, _ZERO), last + n * sums.row, dtile)
