@@ -54,7 +54,9 @@ class CapturingMod(Capturing):
 
 
 class Uses:
-    """The tensors that a `score_mod` uses now. It is called for a pair of each batch entry, and of each head of one.
+    """The tensors that a `score_mod` uses in a forward pass, to notice if they change before the backward pass.
+
+    To find them, the function is called for a pair of each batch entry, and of each head of the first entry.
 
     Attributes
     ----------
