@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from math import prod
 from time import perf_counter
 from typing import Any, Protocol, TypeAlias
 
@@ -196,8 +197,8 @@ class _Work:
         return _area(self.plan.task(i)) * self._n_heads(i)
 
     def _n_heads(self, i: int) -> int:
-        heads = head_block(self.plan.problem, self.plan.grain.kv_heads, i // self.plan.workers)
-        return self.plan.problem.n_batch_heads if heads is None else len(heads.queries)
+        heads = head_block(self.plan.problem, self.plan.grain, i // self.plan.workers)
+        return self.plan.problem.n_batch_heads if heads is None else prod(heads.shape)
 
 
 def _area(task: Task) -> int:

@@ -103,7 +103,7 @@ class MemorySums:
     def _of(self, heads: HeadBlock | None) -> OutputSums:
         if self._sums is None or self._heads != heads:
             self._sums = None
-            leading = self._shape[:-2] if heads is None else (len(heads.queries),)
+            leading = self._shape[:-2] if heads is None else heads.shape
             total = Partial.empty(self._xp, (*leading, *self._shape[-2:]), self._dtype, self._device)
             self._sums, self._heads = OutputSums(self._merge, self._xp, total), heads
         return self._sums
@@ -176,7 +176,7 @@ class FileSums:
             first = stop
 
     def _shape_of(self, n_rows: int) -> tuple[int, ...]:
-        leading = self._shape[:-2] if self._heads is None else (len(self._heads.queries),)
+        leading = self._shape[:-2] if self._heads is None else self._heads.shape
         return (*leading, n_rows, self._shape[-1])
 
     def _size(self, rows: range) -> int:

@@ -233,7 +233,7 @@ class Tiler:
         return KERNELS[self._plan.setting.kernel].round_into(part, out)
 
     def _leading(self, heads: HeadBlock | None) -> tuple[int, ...]:
-        return self._plan.problem.lse_shape[:-1] if heads is None else (len(heads.queries),)
+        return self._plan.problem.lse_shape[:-1] if heads is None else heads.shape
 
     def _rows_at_once(self, heads: HeadBlock | None) -> int:
         row_bytes = prod(self._leading(heads)) * self._plan.problem.value_width * 8

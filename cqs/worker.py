@@ -32,8 +32,8 @@ class TaskResult:
         Task that was computed.
     partials : tuple of Partial
         Output and log-sum-exp of each strip. The output is `(*B, H, t, E)` for the t queries of the strip, or
-        `(h, t, E)` if the task covers only h heads. They are of different queries, so they are merged with those of
-        other tasks, and not with each other.
+        `(*task.heads.shape, t, E)` if the task covers only some heads. They are of different queries, so they are
+        merged with those of other tasks, and not with each other.
     events : tuple of Event
         Events of the task, if the worker recorded them instead of emitting them.
     changes_scores : bool

@@ -34,6 +34,8 @@ class BiasShape:
         Bytes per number of the bias itself.
     is_relative : bool
         Whether this is a `Relative` bias. Each task then has one contribution, to the whole table.
+    is_of_several : bool
+        Whether batch entries share numbers of the bias.
     """
 
     lead: tuple[int, ...]
@@ -41,6 +43,7 @@ class BiasShape:
     columns: int
     itemsize: int
     is_relative: bool = False
+    is_of_several: bool = False
 
     @classmethod
     def of(cls, bias: Array | Relative, problem: AttentionProblem) -> Self:
@@ -49,7 +52,8 @@ class BiasShape:
         *lead, columns = map(int, numbers.shape)
         rows = 1 if is_relative else lead.pop()
         lead = [1] * (len(problem.batch) + 1 - len(lead)) + lead
-        return cls(tuple(lead), rows, columns, DTYPES[dtype_name(numbers)].itemsize, is_relative)
+        is_of_several = prod(lead[:-1]) < prod(problem.batch)
+        return cls(tuple(lead), rows, columns, DTYPES[dtype_name(numbers)].itemsize, is_relative, is_of_several)
 
     @property
     def whole(self) -> tuple[int, ...]:
@@ -60,13 +64,12 @@ class BiasShape:
         """Return the index of a task's heads in the leading axes."""
         if block is None:
             return tuple(slice(n) for n in self.lead)
-        *batch, n_heads = self.lead
-        entry = (b if n > 1 else 0 for b, n in zip(block.batch, batch, strict=True))
-        return (*entry, slice(block.queries.start, block.queries.stop) if n_heads > 1 else slice(1))
+        axes = zip(block.of_queries, self.lead, strict=True)
+        return tuple(i if n > 1 else slice(1) if isinstance(i, slice) else 0 for i, n in axes)
 
     def part(self, bundle: Bundle, block: HeadBlock | None) -> tuple[int, ...]:
         """Return the shape of a bundle's contribution: its queries are the rows, its keys the columns."""
-        lead = self.lead if block is None else (len(block.queries) if self.lead[-1] > 1 else 1,)
+        lead = [i.stop - (i.start or 0) for i in self.heads(block) if isinstance(i, slice)]
         if self.is_relative:
             return (*lead, 1, self.columns)
         n_rows, n_columns = sum(len(strip.query) for strip in bundle.strips), sum(map(len, bundle.keys))
@@ -88,8 +91,7 @@ class BiasShape:
 
     def most_beside(self, call: CallShape, strips: int, rows: int, columns: int) -> int:
         """Bound the numbers that a thread buffers: those of one row, and of a head that is short or shares its bias."""
-        *batch, n_heads = self.lead
-        is_shared = prod(batch) < call.batch or n_heads < call.kv_heads * call.shared
+        is_shared = (self.is_of_several and call.batch > 1) or self.lead[-1] < call.kv_heads * call.shared
         of_row = self.columns if self.is_relative else columns
         of_head = self._most_of_head(strips, rows, columns)
         return (of_head if is_shared else min(of_head, MOST_HEAD_SUMS)) + of_row * (self.rows == 1 or rows == 1)

@@ -12,7 +12,7 @@ from cqs.lse_rounding import BYTES_PER_ROW
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Scheduler, Setting
-from cqs.schedule.budget import cover_size, format_bytes_up, head_choices, settings_within, worker_choices
+from cqs.schedule.budget import HeadChoice, cover_size, format_bytes_up, head_choices, settings_within, worker_choices
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
@@ -74,7 +74,7 @@ class BackwardCandidate:
         p, setting, grain = self.problem, self.setting, self.grain
         size = cover_size(self.workers) if self.strategy == "cqs" else 0
         sizes = bounded_sizes(p, self.strategy, self.workers, size, grain, setting)
-        call, a = CallShape.of(p, grain.kv_heads, sizes), DTYPES[p.accumulator_dtype].itemsize
+        call, a = CallShape.of(p, grain, sizes), DTYPES[p.accumulator_dtype].itemsize
         n_kv, in_flight = call.batch * call.kv_heads, min(setting.in_flight, self.n_tasks)
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
@@ -104,7 +104,7 @@ class BackwardCandidate:
     @property
     def n_tasks(self) -> int:
         """Number of tasks."""
-        return self.workers * n_head_blocks(self.problem, self.grain.kv_heads)
+        return self.workers * n_head_blocks(self.problem, self.grain)
 
     @property
     def gradient_bytes(self) -> int:
@@ -194,7 +194,7 @@ class _Family:
 
     problem: AttentionProblem
     strategy: str
-    kv_heads: int | None
+    heads: HeadChoice
     block_bytes: int
     setting: Setting
     is_staged: bool
@@ -204,7 +204,7 @@ class _Family:
     def at(self, W: int) -> BackwardCandidate:
         """Return the candidate with W workers."""
         row_groups = None if self.strategy == "cqs" else max(isqrt(W), 1)
-        grain = Grain(self.kv_heads, row_groups, block_bytes=self.block_bytes)
+        grain = Grain(self.heads.kv_heads, row_groups, block_bytes=self.block_bytes, entries=self.heads.entries)
         return BackwardCandidate(
             self.problem, self.strategy, W, grain, self.setting, self.is_staged, self.bias, self.has_rest
         )
@@ -232,5 +232,5 @@ def _families(
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
         settings = [setting, *fewer] if setting.threads > 1 else fewer
-        for choice, kv_heads, block_bytes in product(settings, head_choices(problem), _SLOW):
-            yield _Family(problem, strategy, kv_heads, block_bytes, choice, is_staged, bias, has_rest)
+        for choice, heads, block_bytes in product(settings, head_choices(problem), _SLOW):
+            yield _Family(problem, strategy, heads, block_bytes, choice, is_staged, bias, has_rest)

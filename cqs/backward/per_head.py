@@ -14,7 +14,9 @@ from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.short_heads import differentiate_short_heads
 from cqs.kernels import KeyChunk, Region
+from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.task import head_in_problem
 from cqs.types import Array
 
 __all__ = ["differentiate_per_head"]
@@ -30,33 +32,33 @@ def differentiate_per_head(
     region: Region,
     threads: int = 1,
     block_bytes: int = BLOCK_BYTES,
-    first: tuple[tuple[int, ...], int] = ((), 0),
+    heads: HeadBlock | None = None,
     bias_sums: Array | None = None,
 ) -> Array:
     """Call `kernel` once if possible, else once per batch entry or head, with its own mask and scores.
 
     One call is enough if all heads share mask and scores, and no gradient of a bias is requested. Short heads also
-    share a call of the compiled loops. `first` is the batch entry and head, in the problem, of the first of `rows`.
+    share a call of the compiled loops. `heads` says which heads of the problem `rows` has; by default all of them.
 
     The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.
     """
-    (entry, first_head), batch = first, rows.q.shape[:-3]
+    batch = rows.q.shape[:-3]
     if region.is_shared and bias_sums is None:
-        region = region.at((0,) * (len(entry) + len(batch) + 1))
+        region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     if kernel is differentiate_compiled:
         together = differentiate_short_heads(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
-            entries=tuple((*entry, *b, first_head) for b in np.ndindex(*batch)), bias_sums=bias_sums,
+            entries=tuple(head_in_problem(heads, b) for b in np.ndindex(*batch)), bias_sums=bias_sums,
         )  # fmt: skip
         if together is not None:
             return together
     kernel_of_part = partial(kernel, scale=scale, block_bytes=block_bytes)
     if prod(region.lead[-1:]) == 1 and bias_sums is None:
-        regions = {b: region.at((*entry, *b, first_head)) for b in np.ndindex(*batch)}
+        regions = {b: region.at(head_in_problem(heads, b)) for b in np.ndindex(*batch)}
         return _differentiate_entries(kernel_of_part, rows, chunks, gradients, regions, threads)
-    return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, first, bias_sums, threads)
+    return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, heads, bias_sums, threads)
 
 
 def _differentiate_heads(
@@ -65,12 +67,12 @@ def _differentiate_heads(
     chunks: Sequence[KeyChunk],
     gradients: Sequence[KeyChunk],
     region: Region,
-    first: tuple[tuple[int, ...], int],
+    heads: HeadBlock | None,
     bias_sums: Array | None,
     threads: int,
 ) -> Array:
     """Call `kernel` once for each head, with one thread each."""
-    (entry, first_head), (*batch, H, _, _), G = first, rows.q.shape, chunks[0].k.shape[-3]
+    (*batch, H, _, _), G = rows.q.shape, chunks[0].k.shape[-3]
     xp = namespace_of(q=rows.q)
     dq = xp.empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
     differs = [n > 1 for n in ((*batch, H) if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
@@ -94,7 +96,7 @@ def _differentiate_heads(
             head_sums = sums if is_alone or sums is None else xp.zeros_like(sums)
             dq[(*head, ...)] = kernel(
                 rows_of_head(rows, head), head_chunks, head_gradients, bias_sums=head_sums,
-                region=region.at((*entry, *b, first_head + h)),
+                region=region.at(head_in_problem(heads, b, h)),
             )  # fmt: skip
             if sums is not None and head_sums is not sums:
                 sums[...] += head_sums

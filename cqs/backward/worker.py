@@ -139,7 +139,7 @@ class GradientWorker:
             region=region,
             threads=threads,
             block_bytes=self.grain.block_bytes,
-            first=((), 0) if task.heads is None else (task.heads.batch, task.heads.queries.start),
+            heads=task.heads,
             bias_sums=bias_sums,
         )
         ends = list(accumulate((len(strip.query) for strip in bundle.strips), initial=0))

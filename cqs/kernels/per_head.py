@@ -15,6 +15,7 @@ from cqs.partial import Partial, copy_into
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.task import head_in_problem
 from cqs.types import Array
 
 __all__ = ["attend_per_head"]
@@ -36,15 +37,14 @@ def attend_per_head(
     See `cqs.kernels.Attend` for the arguments. `heads` says which heads of the problem q has; by default all of them.
     """
     run = partial(attend, scale=scale, threads=threads, block_bytes=block_bytes)
-    entry, first = ((), 0) if heads is None else (heads.batch, heads.queries.start)
     if region.is_shared:
-        return run(q, chunks, region=region.at((0,) * (len(entry) + q.ndim - 2)))
+        return run(q, chunks, region=region.at(head_in_problem(heads, (0,) * (q.ndim - 3))))
     xp = namespace_of(q=q)
     *batch, H, T, _ = q.shape
     if not batch and prod(region.lead[-1:]) == 1:  # the heads of one batch entry share mask and scores
-        return run(q, chunks, region=region.at((*entry, first)))
+        return run(q, chunks, region=region.at(head_in_problem(heads, ())))
     if attend is numba.attend and q.size > 0:
-        entries = tuple((*entry, *b, first) for b in np.ndindex(*batch))
+        entries = tuple(head_in_problem(heads, b) for b in np.ndindex(*batch))
         options = {"threads": threads, "block_bytes": block_bytes}
         together = numba.attend_entries(q, chunks, scale=scale, region=region, entries=entries, **options)
         if together is not None:
@@ -59,7 +59,7 @@ def attend_per_head(
             kv_heads = slice(None) if h is None else slice(h // (H // G), h // (H // G) + 1)
             head_chunks = [KeyChunk(chunk.k[(*b, kv_heads, ...)], chunk.v[(*b, kv_heads, ...)]) for chunk in chunks]
             with watched_by(None):  # the shares that it would tell are those of one call
-                part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at((*entry, *b, first + (h or 0))))
+                part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at(head_in_problem(heads, b, h or 0)))
             n_done += 1
             advance(n_done / n_calls)
             copy_into(result.at(*b, query_heads, ...), part)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from math import inf, isqrt, prod
 from operator import itemgetter
+from typing import NamedTuple
 
 from cqs.errors import BudgetError
 from cqs.problem import AttentionProblem
@@ -25,6 +26,7 @@ from cqs.units import format_bytes, plural
 
 __all__ = [
     "Candidate",
+    "HeadChoice",
     "best_within",
     "cover_size",
     "format_bytes_up",
@@ -67,6 +69,14 @@ _DEVICE_LEVELS = (
 _MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
+_SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
+
+
+class HeadChoice(NamedTuple):
+    """The batch entries and heads of a task; see `Grain`."""
+
+    kv_heads: int | None = None
+    entries: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,11 +218,8 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
     on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
     levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
-    ways = [(kv_heads, replace(setting, is_spilled=s)) for kv_heads, s in product(head_choices(problem), spilling)]
-    return [
-        [_Family(choices, _maker(problem, strategy, kv_heads, level, way)) for kv_heads, way in ways]
-        for level in levels
-    ]
+    ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(head_choices(problem), spilling)]
+    return [[_Family(choices, _maker(problem, strategy, heads, level, way)) for heads, way in ways] for level in levels]
 
 
 def settings_within(problem: AttentionProblem, strategy: str, setting: Setting) -> Iterator[Setting]:
@@ -237,13 +244,13 @@ def _fewer(setting: Setting) -> Iterator[Setting]:
 
 
 def _maker(
-    problem: AttentionProblem, strategy: str, kv_heads: int | None, level: tuple[int, int, int, float], setting: Setting
+    problem: AttentionProblem, strategy: str, heads: HeadChoice, level: tuple[int, int, int, float], setting: Setting
 ) -> Callable[[int], Candidate]:
     def make(W: int) -> Candidate:
         if strategy == "cqs":
-            grain = Grain(kv_heads, block_bytes=level[0])
+            grain = Grain(heads.kv_heads, block_bytes=level[0], entries=heads.entries)
             return Candidate(problem, strategy, W, cover_size(W), grain, setting, level[-1])
-        return Candidate(problem, strategy, W, 0, of_complete_rows(W, setting, kv_heads, level), setting, level[-1])
+        return Candidate(problem, strategy, W, 0, of_complete_rows(W, setting, heads, level), setting, level[-1])
 
     return make
 
@@ -251,7 +258,7 @@ def _maker(
 def of_complete_rows(
     workers: int,
     setting: Setting,
-    kv_heads: int | None = None,
+    heads: HeadChoice = HeadChoice(),  # noqa: B008  # a tuple
     level: tuple[int, int, int, float] = _LEVELS[0],
 ) -> Grain:
     """Return the grain of strategy "tiles" in which each task has one group of queries and all keys.
@@ -260,8 +267,8 @@ def of_complete_rows(
     """
     block_bytes, rows, keys, _ = level
     if not setting.is_staged:
-        return Grain(kv_heads, workers, block_bytes=block_bytes)
-    return Grain(kv_heads, workers, rows, keys, block_bytes)
+        return Grain(heads.kv_heads, workers, block_bytes=block_bytes, entries=heads.entries)
+    return Grain(heads.kv_heads, workers, rows, keys, block_bytes, heads.entries)
 
 
 def cover_size(W: int) -> int:
@@ -279,13 +286,20 @@ def worker_choices(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     return range(1, most_workers + 1)
 
 
-def head_choices(problem: AttentionProblem) -> list[int | None]:
-    """Return the values of `Grain.kv_heads` to try: None, then all key heads of a batch entry, half, ..., one."""
-    kv_heads = problem.n_kv_heads if problem.n_batch_heads else 1
-    choices: list[int | None] = [None, kv_heads] if prod(problem.batch) > 1 else [None]
+def head_choices(problem: AttentionProblem) -> list[HeadChoice]:
+    """Return what to try: all batch entries, fewer if they are small, one; then half of its key heads, ..., one."""
+    kv_heads, n_entries = problem.n_kv_heads if problem.n_batch_heads else 1, prod(problem.batch)
+    choices = [HeadChoice()]
+    if n_entries > 1:
+        flops = 2 * problem.n_heads * problem.n_queries * problem.n_keys * (problem.width + problem.value_width)
+        entries = max(problem.batch) if flops <= _SMALL_ENTRY else 1
+        while entries > 1:
+            choices += [HeadChoice(kv_heads, entries)] if entries < n_entries else []
+            entries = -(-entries // 4)  # each choice takes time to plan
+        choices.append(HeadChoice(kv_heads))
     while kv_heads > 1:
         kv_heads = -(-kv_heads // 2)
-        choices.append(kv_heads)
+        choices.append(HeadChoice(kv_heads))
     return choices
 
 

@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
+from math import prod
 from typing import TypeVar
 
 from cqs.masks import Coverage, Mask
 from cqs.problem import AttentionProblem
-from cqs.schedule.settings import Grain, Setting
+from cqs.schedule.settings import Grain, Setting, largest_block
 from cqs.schedule.task import Bundle, Group, Strip, even_cuts
 
 __all__ = ["MOST_BUNDLED_ROWS", "MOST_PARTS", "SMALL_ROWS", "bundled", "bundled_rows", "bundles_of", "worth_one_piece"]
@@ -29,10 +30,7 @@ def bundled_rows(problem: AttentionProblem, grain: Grain, setting: Setting) -> i
     """
     if not setting.has_own_threads or setting.memory is not None:
         return None
-    if grain.kv_heads is None:
-        n_heads = problem.n_batch_heads
-    else:
-        n_heads = grain.kv_heads * (problem.n_heads // problem.n_kv_heads)
+    n_heads = prod(largest_block(problem, grain)) * (problem.n_heads // problem.n_kv_heads)
     row = n_heads * problem.width * problem.itemsize
     return max(_CALL_BLOCKS * grain.block_bytes // max(row, 1), SMALL_ROWS)
 

@@ -1,9 +1,9 @@
 """The sizes of one kernel call, which determine its memory. Integers only."""
 
 from dataclasses import dataclass
-from math import prod
 
 from cqs.problem import DTYPES, AttentionProblem
+from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
 
 __all__ = ["LEAST_ROWS", "SHARED_FLOPS", "CallShape", "effort"]
@@ -63,11 +63,12 @@ class CallShape:
     query_step: int = 0
 
     @classmethod
-    def of(cls, p: AttentionProblem, kv_heads: int | None, sizes: TaskSizes) -> "CallShape":
-        """Return the sizes of the largest calls of tasks with these sizes; see `Grain` for `kv_heads`."""
+    def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
+        """Return the sizes of the largest calls of tasks with this grain and these sizes."""
+        n_entries, kv_heads = largest_block(p, grain)
         return cls(
-            batch=prod(p.batch) if kv_heads is None else 1,
-            kv_heads=p.n_kv_heads if kv_heads is None else kv_heads,
+            batch=n_entries,
+            kv_heads=kv_heads,
             shared=p.n_heads // p.n_kv_heads,
             n_queries=sizes.call_rows,
             n_keys=sizes.call_keys,

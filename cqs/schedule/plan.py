@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
+from math import prod
 from typing import Any, Self
 
 from cqs.caching import lazy_property
@@ -76,7 +77,7 @@ class Plan(Projection):
         return type(self), (self.problem, self.strategy, self.workers, self.base, self.grain, self.setting)
 
     def __len__(self) -> int:
-        return self.workers * n_head_blocks(self.problem, self.grain.kv_heads)
+        return self.workers * n_head_blocks(self.problem, self.grain)
 
     def task(self, i: int) -> Task:
         """Return task i, without the tiles that the mask leaves empty. O(W log W)."""
@@ -146,7 +147,7 @@ class Plan(Projection):
         return self._seconds(rates or Rates.typical(self.setting), self.problem.flops(self.problem.n_pairs))
 
     def _n_heads(self, task: Task) -> int:
-        return self.problem.n_batch_heads if task.heads is None else len(task.heads.queries)
+        return self.problem.n_batch_heads if task.heads is None else prod(task.heads.shape)
 
     def to_json(self) -> str:
         """Return the plan as JSON. The tasks are not stored, as they follow from the other values."""
@@ -175,7 +176,7 @@ class Plan(Projection):
             first_task = self.task(0)
             inputs, partials = format_bytes(self.held_bytes(first_task)), format_bytes(self.partial_bytes(first_task))
             of_first = f"reads {inputs}, returns {partials}, {format_count(self.load(first_task))} pairs a head"
-        blocks = n_head_blocks(p, self.grain.kv_heads)
+        blocks = n_head_blocks(p, self.grain)
         mask = shortened(str(p.mask))
         of_heads = f" for each of {blocks} blocks of heads" if blocks > 1 else ""
         return "\n".join(
@@ -214,14 +215,14 @@ class Plan(Projection):
     @lazy_property
     def _task(self) -> Callable[[int], Task]:
         """Function that creates the tasks, and caches the most recent ones."""
-        problem, kv_heads, W, layout = self.problem, self.grain.kv_heads, self.workers, self._layout
-        is_trimmed, most_rows = self.base is None, bundled_rows(problem, self.grain, self.setting)
+        problem, grain, W, layout = self.problem, self.grain, self.workers, self._layout
+        is_trimmed, most_rows = self.base is None, bundled_rows(problem, grain, self.setting)
 
         @lru_cache(maxsize=cached_tasks(W, self.setting))
         def task(i: int) -> Task:
             block, worker = divmod(i, W)
             bundles = bundles_of(layout.strips(worker), problem.mask, is_trimmed=is_trimmed, most_rows=most_rows)
-            return Task(i, bundles, head_block(problem, kv_heads, block))
+            return Task(i, bundles, head_block(problem, grain, block))
 
         return task
 

@@ -72,7 +72,7 @@ class Projection(ABC):
 
     def _seconds(self, rates: Rates, flops: int) -> float:
         """Predict the run time on a machine with these rates, for this number of floating-point operations."""
-        reads, blocks = self._reads, n_head_blocks(self.problem, self.grain.kv_heads)
+        reads, blocks = self._reads, n_head_blocks(self.problem, self.grain)
         return Run(
             flops, traffic(self.problem, reads, self.setting, self.result_dtype), self.workers, blocks, reads,
             stored_share(self.problem, reads, blocks, self.setting), self.setting,

@@ -9,7 +9,7 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.schedule.task import HeadBlock
 
-__all__ = ["BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "head_block", "n_head_blocks"]
+__all__ = ["BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "head_block", "largest_block", "n_head_blocks"]
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
 DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
@@ -22,7 +22,7 @@ class Grain:
     Parameters
     ----------
     kv_heads : int or None
-        Number of key heads of one batch entry that a task computes, with the query heads that share them. None means
+        Number of key heads of a batch entry that a task computes, with the query heads that share them. None means
         all heads of all batch entries.
     row_groups : int or None
         Number of groups that strategy "tiles" cuts the queries into. By default tiles are nearly square.
@@ -32,6 +32,9 @@ class Grain:
         once and keeps them until it is done.
     block_bytes : int
         Size of a kernel's block of scores, in bytes.
+    entries : int
+        Number of batch entries that a task computes, unless `kv_heads` is None. They are neighbours along the longest
+        batch dimension.
     """
 
     kv_heads: int | None = None
@@ -39,6 +42,7 @@ class Grain:
     rows: int | None = None
     keys: int | None = None
     block_bytes: int = BLOCK_BYTES
+    entries: int = 1
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
@@ -182,20 +186,36 @@ class Setting:
         return self.output != "written" and (self.output_dtype or problem.dtype) == problem.accumulator_dtype
 
 
-def n_head_blocks(problem: AttentionProblem, kv_heads: int | None) -> int:
-    """Return the number of blocks that the heads are cut into."""
-    return 1 if kv_heads is None else prod(problem.batch) * -(-problem.n_kv_heads // kv_heads)
+def n_head_blocks(problem: AttentionProblem, grain: Grain) -> int:
+    """Return the number of blocks that the batch entries and heads are cut into."""
+    if grain.kv_heads is None:
+        return 1
+    return prod(-(-n // step) for n, step in _steps(problem, grain))
 
 
-def head_block(problem: AttentionProblem, kv_heads: int | None, i: int) -> HeadBlock | None:
-    """Return the i-th block of at most `kv_heads` key heads of one batch entry, or None if a task has all heads."""
-    if kv_heads is None:
+def largest_block(problem: AttentionProblem, grain: Grain) -> tuple[int, int]:
+    """Return the most batch entries of a task, and the most key heads of each."""
+    if grain.kv_heads is None:
+        return prod(problem.batch), problem.n_kv_heads
+    return min(grain.entries, max((1, *problem.batch))), grain.kv_heads
+
+
+def head_block(problem: AttentionProblem, grain: Grain, i: int) -> HeadBlock | None:
+    """Return the i-th block of batch entries and heads, or None if a task has all of them."""
+    if grain.kv_heads is None:
         return None
-    entry, n = divmod(i, -(-problem.n_kv_heads // kv_heads))
-    batch = []
-    for size in reversed(problem.batch):
-        entry, index = divmod(entry, size)
-        batch.append(index)
-    keys = range(n * kv_heads, min((n + 1) * kv_heads, problem.n_kv_heads))
-    shared = problem.n_heads // problem.n_kv_heads
-    return HeadBlock(tuple(reversed(batch)), range(keys.start * shared, keys.stop * shared), keys)
+    steps, parts = _steps(problem, grain), list[range]()
+    for n, step in reversed(steps):
+        i, place = divmod(i, -(-n // step))
+        parts.insert(0, range(n)[place * step : (place + 1) * step])
+    keys, shared = parts.pop(), problem.n_heads // problem.n_kv_heads
+    batch = tuple(part if step > 1 else part.start for part, (_, step) in zip(parts, steps, strict=False))
+    return HeadBlock(batch, range(keys.start * shared, keys.stop * shared), keys)
+
+
+def _steps(problem: AttentionProblem, grain: Grain) -> list[tuple[int, int]]:
+    """Return the length of each axis of `(*B, G)`, and how much of it a block has."""
+    assert grain.kv_heads is not None
+    longest = max(reversed(range(len(problem.batch))), key=problem.batch.__getitem__, default=None)
+    batch = [(n, grain.entries if axis == longest else 1) for axis, n in enumerate(problem.batch)]
+    return [*batch, (problem.n_kv_heads, grain.kv_heads)]

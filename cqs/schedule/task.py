@@ -17,6 +17,7 @@ __all__ = [
     "Tile",
     "even_cuts",
     "group",
+    "head_in_problem",
     "largest_cut",
     "parts_of",
     "reads",
@@ -119,29 +120,54 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class HeadBlock:
-    """Some heads of one batch entry: key heads, and the query heads that share them.
+    """Some heads of some batch entries: key heads, and the query heads that share them.
 
     Parameters
     ----------
-    batch : tuple of int
-        Index of the batch entry in the batch dimensions.
+    batch : tuple of int or range
+        Index of the batch entries in the batch dimensions. At most one item is a range. Arrays of the block then have
+        an axis for it, before that of the heads.
     queries, keys : range
         Query heads and key heads.
     """
 
-    batch: tuple[int, ...]
+    batch: tuple[int | range, ...]
     queries: range
     keys: range
+
+    def __str__(self) -> str:
+        entries = ", ".join(f"{i.start}..{i.stop - 1}" if isinstance(i, range) else str(i) for i in self.batch)
+        return f"heads {self.queries.start}..{self.queries.stop - 1}{f' of batch [{entries}]' if entries else ''}"
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Leading axes of the block's queries and results: `(entries, heads)`, or `(heads,)` without a range."""
+        return tuple(len(i) for i in (*self.batch, self.queries) if isinstance(i, range))
 
     @property
     def of_queries(self) -> tuple[int | slice, ...]:
         """Index of the query heads in the leading axes, `(*B, H)`, of queries, output and log-sum-exp."""
-        return (*self.batch, slice(self.queries.start, self.queries.stop))
+        return _sliced(*self.batch, self.queries)
 
     @property
     def of_keys(self) -> tuple[int | slice, ...]:
         """Index of the key heads in the leading axes, `(*B, G)`, of keys and values."""
-        return (*self.batch, slice(self.keys.start, self.keys.stop))
+        return _sliced(*self.batch, self.keys)
+
+
+def _sliced(*index: int | range) -> tuple[int | slice, ...]:
+    return tuple(slice(i.start, i.stop) if isinstance(i, range) else i for i in index)
+
+
+def head_in_problem(block: HeadBlock | None, entry: tuple[int, ...], head: int = 0) -> tuple[int, ...]:
+    """Return the index into `(*B, H)` of a query head, given its batch entry and number in the arrays of a task.
+
+    >>> head_in_problem(HeadBlock((2, range(10, 20)), range(4, 8), range(1, 2)), (3,), 1)
+    (2, 13, 5)
+    """
+    if block is None:
+        return (*entry, head)
+    return (*(i[entry[0]] if isinstance(i, range) else i for i in block.batch), block.queries[head])
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +182,7 @@ class Task:
     heads: HeadBlock | None = None  # None means all heads of all batch entries
 
     def __str__(self) -> str:
-        heads = "" if self.heads is None else f", heads {self.heads.queries.start}..{self.heads.queries.stop - 1}"
+        heads = "" if self.heads is None else f", {self.heads}"
         queries, keys = (
             shortened(", ".join(str(group.index) for group in groups))
             for groups in (self.query_groups, self.key_groups)

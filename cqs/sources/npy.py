@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
 from math import prod
+from operator import mul
 from tokenize import TokenError
 from typing import Any
 
@@ -23,10 +24,11 @@ from cqs.backend.arrays import dtype_of
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error, read_at
 from cqs.sources.on_disk import native
+from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
 from cqs.units import format_bytes
 
-__all__ = ["NpyInput", "matrices"]
+__all__ = ["NpyInput", "runs"]
 
 
 class NpyInput:
@@ -81,14 +83,13 @@ class NpyInput:
         SourceError
             If the file cannot be read, or has changed since it was opened.
         """
-        n_tokens, width = self.shape[-2:]
-        shape, numbers = matrices(self.shape[:-2], lead)
-        rows = np.empty((*shape, stop - start, width), self.dtype)
-        row_bytes = width * self.dtype.itemsize
-        flat = rows.reshape(-1).view(np.uint8).data if rows.size else memoryview(b"")
-        size = (stop - start) * row_bytes
-        for i, matrix in enumerate(numbers if rows.size else ()):
-            self._read_into(flat[i * size : (i + 1) * size], self._offset + (matrix * n_tokens + start) * row_bytes)
+        bounds = bounds_of(self.shape, lead, start, stop)
+        rows = np.empty(shape_read(bounds, lead), self.dtype)
+        if rows.size:
+            (n_rows, firsts), row_bytes = runs(self.shape, bounds), self.shape[-1] * self.dtype.itemsize
+            flat, size = rows.reshape(-1).view(np.uint8).data, n_rows * row_bytes
+            for i, first in enumerate(firsts):
+                self._read_into(flat[i * size : (i + 1) * size], self._offset + first * row_bytes)
         stamp = Stamp.of(self._file.fileno())
         if stamp != self.stamp:
             raise changed_error(self.path, self.stamp.difference(stamp))
@@ -195,16 +196,18 @@ def _read_header(path: str, file: Any) -> tuple[tuple[int, ...], np.dtype[Any], 
     return shape, dtype, file.tell()
 
 
-def matrices(leading: tuple[int, ...], lead: HeadIndex) -> tuple[tuple[int, ...], Iterator[int]]:
-    """Return the leading shape of a slice, and the flat indices of its `(tokens, width)` matrices in the whole array.
+def runs(shape: tuple[int, ...], bounds: tuple[range, ...], joins: bool = True) -> tuple[int, Iterator[int]]:
+    """Cut a slice into runs of rows that are consecutive in the file. Return their length, and the first row of each.
 
-    >>> shape, numbers = matrices((2, 3), (1, slice(0, 2)))
-    >>> shape, list(numbers)
-    ((2,), [3, 4])
+    Unless `joins`, a run is of one head, even if the slice has all tokens.
+
+    >>> n_rows, firsts = runs((2, 3, 10, 4), (range(2), range(1, 3), range(10), range(4)))
+    >>> n_rows, list(firsts)
+    (20, [10, 40])
     """
-    index = (slice(None),) * len(leading) if lead is None else lead
-    picked = [range(n)[i] if isinstance(i, slice) else i for i, n in zip(index, leading, strict=True)]
-    shape = tuple(len(i) for i in picked if isinstance(i, range))
-    strides = [prod(leading[axis + 1 :]) for axis in range(len(leading))]
-    places = product(*([i] if isinstance(i, int) else i for i in picked))
-    return shape, (sum(i * stride for i, stride in zip(place, strides, strict=True)) for place in places)
+    axis = len(shape) - 2
+    while joins and axis > 0 and len(bounds[axis]) == shape[axis]:
+        axis -= 1
+    steps = [prod(shape[n + 1 : -1]) for n in range(axis + 1)]
+    places = product(*bounds[:axis], bounds[axis][:1])
+    return len(bounds[axis]) * steps[-1], (sum(map(mul, place, steps)) for place in places)

@@ -11,8 +11,9 @@ import numpy.typing as npt
 
 from cqs.errors import OutputError
 from cqs.sources.files import discard, hold, is_full, keep, reason_of, unfinished_of, write_at
-from cqs.sources.npy import matrices
+from cqs.sources.npy import runs
 from cqs.sources.output import byte_parts
+from cqs.sources.pieces import bounds_of
 from cqs.types import HeadIndex
 
 __all__ = ["NpyOutput"]
@@ -73,10 +74,13 @@ class NpyOutput:
         OutputError
             If the disk is full or fails.
         """
-        leading, (n_rows, width) = self.shape[:-2], self.shape[-2:]
-        shape, numbers = matrices(leading, lead)
-        for matrix, place in zip(numbers, np.ndindex(*shape), strict=True):
-            offset = self._offset + (matrix * n_rows + start) * width * self.dtype.itemsize
+        if not rows.size:
+            return
+        width, is_contiguous = self.shape[-1], rows.flags.c_contiguous  # else to join heads would copy them
+        n_rows, firsts = runs(self.shape, bounds_of(self.shape, lead, start, stop), joins=is_contiguous)
+        rows = rows.reshape(-1, n_rows, width) if is_contiguous else rows
+        for first, place in zip(firsts, np.ndindex(*rows.shape[:-2]), strict=True):
+            offset = self._offset + first * width * self.dtype.itemsize
             for part in byte_parts(rows[place], self.dtype):
                 self._write_from(part, offset)
                 offset += len(part)

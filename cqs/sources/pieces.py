@@ -1,11 +1,11 @@
 """Cutting slices of chunked arrays along chunk boundaries, into pieces that are read or written at a time."""
 
 from collections.abc import Iterator, Sequence
-from itertools import product
+from itertools import product, zip_longest
 
 from cqs.types import HeadIndex
 
-__all__ = ["bounds_of", "grown", "pieces"]
+__all__ = ["bounds_of", "grown", "pieces", "shape_read"]
 
 Slices = tuple[slice, ...]
 
@@ -19,6 +19,15 @@ def bounds_of(shape: tuple[int, ...], lead: HeadIndex, start: int, stop: int) ->
     index = (slice(None),) * (len(shape) - 2) if lead is None else lead
     heads = (range(n)[i] if isinstance(i, slice) else range(i, i + 1) for i, n in zip(index, shape[:-2], strict=True))
     return (*heads, range(start, stop), range(shape[-1]))
+
+
+def shape_read(bounds: tuple[range, ...], lead: HeadIndex) -> tuple[int, ...]:
+    """Return the shape of a slice with these bounds, which has no axes for the integers of `lead`.
+
+    >>> shape_read((range(1, 2), range(0, 3), range(10, 20), range(0, 4)), (1, slice(0, 3)))
+    (3, 10, 4)
+    """
+    return tuple(len(axis) for axis, i in zip_longest(bounds, lead or ()) if not isinstance(i, int))
 
 
 def grown(chunk: Sequence[int], shape: Sequence[int], most: int) -> tuple[int, ...]:

@@ -21,7 +21,7 @@ import numpy.typing as npt
 from cqs.errors import BackendError, SourceError
 from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
-from cqs.sources.pieces import bounds_of, grown, pieces
+from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
 from cqs.types import HeadIndex
 
 __all__ = [
@@ -237,8 +237,7 @@ class ZarrInput(OnDisk):
                 remedy = "run again" if directory_of(self.array) is None else "write it again"
                 raise SourceError(f"`{self.name}` cannot be read at [{region}]: {reason}; {remedy}") from error
             self._check_files(in_array)
-        lengths = [len(axis) for axis, i in zip(bounds, lead or (), strict=False) if isinstance(i, slice)]
-        return rows if lead is None else rows.reshape(*lengths, *rows.shape[-2:])
+        return rows.reshape(shape_read(bounds, lead))
 
     def files(self) -> dict[str, Any] | None:
         """Return a fingerprint of the array's files, without reading them; None if they are not in a local directory.
