@@ -15,7 +15,7 @@ from cqs.kernels import KERNELS
 from cqs.partial import LogSum, Partial, merge_weights, two_sum
 from cqs.problem import DTYPES, bytes_of, dtype_name
 from cqs.schedule import HeadBlock, Plan, Strip, Task
-from cqs.schedule.memory import UNSEEN_BYTES
+from cqs.schedule.memory import SINK_ROWS, UNSEEN_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.sources import ArrayOutput, Output, check_out
 from cqs.sums import FileSums, MemorySums, OutputSums, Sums
@@ -274,7 +274,13 @@ class Tiler:
 
 
 def _add_sinks(xp: Namespace, partial: Partial, logits: Array) -> None:
-    """Add the sink logits to each softmax, in place."""
+    """Add the sink logits to each softmax, in place; on a CPU to some rows at a time, which saves memory."""
+    *heads, n_rows = partial.lse.shape
+    for rows in even_cuts(n_rows, max(n_rows if is_cupy(xp) else SINK_ROWS // max(prod(heads), 1), 1)):
+        _add_sinks_at_once(xp, partial.at(..., slice(rows.start, rows.stop)), logits)
+
+
+def _add_sinks_at_once(xp: Namespace, partial: Partial, logits: Array) -> None:
     weight, _, merged = merge_weights(xp, LogSum(partial.lse, partial.rest), LogSum(logits, None))
     out, lse = partial.out, partial.lse
     # the weight is the exponential of a difference, whose rounding error matters if the logit is large

@@ -12,6 +12,7 @@ import torch
 from cqs.autograd.passes import Changing, backward, forward, refuse_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
+from cqs.errors import BackendError
 from cqs.masks import Mask, is_json, mask_from_dict
 from cqs.masks.conversion import is_causal_bias
 from cqs.scores import ALiBi, Relative
@@ -27,6 +28,7 @@ _ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, SymInt[] whole, f
 )
 def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
     """Compute output and log-sum-exp, in the dtype of sums."""
+    _refuse_forward_mode()
     changing, options = _read(*arguments)
     return forward(q, k, v, changing, options)
 
@@ -39,14 +41,23 @@ def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Arr
 )
 def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]:
     """Compute the gradients of q, k and v, and those of sink logits and bias that are asked for."""
+    _refuse_forward_mode()
     *inputs, asks_sinks, asks_bias = arguments
     saved, changing, options = inputs[:5], *_read(*inputs[5:])
     gradients = backward(dout, dlse, tuple(saved), changing, options, asks_sinks=asks_sinks, asks_bias=asks_bias)
     return [x for x in gradients if x is not None]
 
 
+def _refuse_forward_mode() -> None:
+    """Raise an error where PyTorch would give an operator the tangent 0. It cannot tell if its arguments have any."""
+    if getattr(torch.autograd.forward_ad, "_current_level", -1) >= 0:
+        rule, got = "be differentiated in reverse mode", "a compiled or exported call inside `jvp` or `dual_level`"
+        raise BackendError.of("q", rule, got, "use `torch.autograd.grad`, or compute attention by PyTorch")
+
+
 @attention.register_fake
 def _(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
+    _refuse_forward_mode()  # which the graph that is being made would not show
     dtype = torch.float64 if q.dtype == torch.float64 else torch.float32
     return q.new_empty((*q.shape[:-1], v.shape[-1]), dtype=dtype), q.new_empty(q.shape[:-1], dtype=dtype)
 

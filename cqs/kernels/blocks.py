@@ -4,6 +4,7 @@ Small runs of keys are packed into blocks of full size, because a matrix product
 as much as one with a few hundred. Columns that no row sees are skipped.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from math import prod
@@ -84,9 +85,9 @@ def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:
     starts = list(accumulate((len(piece) for piece in pieces), initial=0))  # positions in the packed columns
     return [
         [
-            piece[max(cut.start - start, 0) : cut.stop - start]
-            for start, piece in zip(starts, pieces, strict=False)
-            if start < cut.stop and cut.start < start + len(piece)
+            pieces[n][max(cut.start - starts[n], 0) : cut.stop - starts[n]]
+            for n in range(bisect_right(starts, cut.start) - 1, bisect_left(starts, cut.stop))
+            if pieces[n]
         ]
         for cut in even_cuts(starts[-1], width)
     ]

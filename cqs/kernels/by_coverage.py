@@ -16,7 +16,7 @@ import numpy as np
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.region import Region
 from cqs.masks import Coverage, Mask
-from cqs.masks.mask import merged
+from cqs.masks.runs import merged
 from cqs.types import Booleans, Integers
 
 __all__ = ["CoverageCut", "Part", "Rest", "Shape", "cut_by_coverage", "part_of"]

@@ -13,7 +13,7 @@ from cqs.kernels.by_coverage import Part, Shape, cut_by_coverage, part_of
 from cqs.kernels.contract import Attend, KeyChunk, Request
 from cqs.kernels.cudnn_repair import Repair
 from cqs.kernels.region import Region
-from cqs.masks.mask import merged
+from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, DType, Namespace

@@ -3,7 +3,6 @@
 The rest of the mask, such as a window, then has simple tables. Otherwise each pair would have a flag of its own.
 """
 
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import reduce
 from math import prod
@@ -28,7 +27,7 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
     """
     if region.mask.has_edges or prod(region.mask.lead) != 1:
         return region, _NO_KEYS
-    seen, rest, parts = np.ones(region.n_columns, bool), [], list(_parts(region.mask))
+    seen, rest, parts = np.ones(region.n_columns, bool), [], _parts(region.mask)
     for part in parts:
         if isinstance(part, Dense) and part.array.size and part.array.strides[-2] == 0:
             of_keys = part.array.reshape(part.array.shape[-2:])[0]
@@ -45,7 +44,7 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
 
     The loops apply it as a change of scores, which knows the token numbers. So the region then has `scores`.
     """
-    parts = [] if region.mask.has_edges else list(_parts(region.mask))
+    parts = [] if region.mask.has_edges else _parts(region.mask)
     for n, part in enumerate(parts):
         if isinstance(part, RandomPairs):
             rest = _intersection(parts[:n] + parts[n + 1 :])
@@ -53,13 +52,9 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
     return region, None
 
 
-def _parts(mask: Mask) -> Iterator[Mask]:
-    """Yield the masks that a mask is the intersection of."""
-    if isinstance(mask, And):
-        yield from _parts(mask.left)
-        yield from _parts(mask.right)
-    elif not mask.hides_nothing:
-        yield mask
+def _parts(mask: Mask) -> list[Mask]:
+    """Return the masks that a mask is the intersection of."""
+    return [part for part in (mask.parts() if isinstance(mask, And) else [mask]) if not part.hides_nothing]
 
 
 def _intersection(parts: list[Mask]) -> Mask:

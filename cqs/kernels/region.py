@@ -17,8 +17,9 @@ import numpy as np
 
 from cqs.caching import BoundedCache, lazy_property
 from cqs.masks import Coverage, Mask, NoMask
-from cqs.masks.mask import merged
+from cqs.masks.runs import merged
 from cqs.schedule import Bundle
+from cqs.schedule.scratch import FEW_PAIRS
 from cqs.scores import Scores
 from cqs.types import Array, Booleans, Integers, Namespace
 
@@ -331,7 +332,7 @@ class Region:
         coverage = self.mask.classify(queries, keys)
         if coverage is Coverage.EMPTY:
             yield _window(corner, queries, keys), None
-        elif coverage is Coverage.PARTIAL and len(keys) > _FINEST:
+        elif coverage is Coverage.PARTIAL and len(keys) > max(_FINEST, FEW_PAIRS // len(queries)):
             middle = len(keys) // 2
             yield from self._masked(corner, queries, keys[:middle])
             yield from self._masked((corner[0], corner[1] + middle), queries, keys[middle:])

@@ -1,8 +1,9 @@
 """Combinations of masks: intersection, union and complement."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -10,8 +11,9 @@ import numpy.typing as npt
 
 from cqs.masks.bands import Causal, PrefixLM, Sinks
 from cqs.masks.conversion import as_mask
-from cqs.masks.mask import Coverage, Mask, merged
+from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import KeyLengths
+from cqs.masks.runs import in_both, merged
 from cqs.types import Booleans, Integers
 
 __all__ = ["And", "Not", "Or"]
@@ -62,6 +64,11 @@ class _Pair(Mask):
         """Greatest common divisor of the steps of both masks."""
         return math.gcd(self.left.query_step, self.right.query_step)
 
+    @property
+    def n_edges(self) -> int:
+        """Sum of those of both masks."""
+        return self.left.n_edges + self.right.n_edges
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Combine the masks of one batch entry and head."""
         return type(self)(self.left.at(index), self.right.at(index))
@@ -80,16 +87,23 @@ class _Pair(Mask):
         """Return the edges of both masks."""
         return np.concatenate([self.left.edges(queries), self.right.edges(queries)], axis=1)
 
+    def parts(self) -> Iterator[Mask]:
+        """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
+        for mask in (self.left, self.right):
+            yield from mask.parts() if isinstance(mask, type(self)) else (mask,)
+
     def _classified(self, rows: range, cols: range, decisive: Coverage) -> Coverage:
-        """Classify by one mask, then by the other, then by pairs. `decisive` settles it if either mask says so."""
-        first, second = self._quick_first
-        first_coverage = first.classify(rows, cols)
-        if first_coverage is decisive:
-            return first_coverage
-        second_coverage = second.classify(rows, cols)
-        if second_coverage is decisive or first_coverage is not Coverage.PARTIAL:
-            return second_coverage
-        return self._compared(rows, cols) if second_coverage is Coverage.PARTIAL else first_coverage
+        """Classify by each of the parts, the quick ones first, then by pairs. One that says `decisive` settles it."""
+        open_parts = []
+        for mask in sorted(self.parts(), key=lambda mask: not mask.has_edges):
+            coverage = mask.classify(rows, cols)
+            if coverage is decisive:
+                return coverage
+            if coverage is Coverage.PARTIAL:
+                open_parts.append(mask)
+        if len(open_parts) < 2:
+            return Coverage.PARTIAL if open_parts else coverage
+        return type(self)(reduce(type(self), open_parts[:-1]), open_parts[-1])._compared(rows, cols)
 
     def _decided(self, rows: range, cols: range, decisive: Coverage) -> Booleans | None:
         """Return the `block` if a mask with edges is the same for all of its pairs, otherwise None.
@@ -170,25 +184,12 @@ class And(_Pair):
         if first.has_edges and not second.has_edges:
             reached = first.reach(rows, cols)
             joined = merged([*reached], _MOST_GAP)
-            return _in_both(reached, [part for keys in joined for part in second.reach(rows, keys)])
-        return _in_both(self.left.reach(rows, cols), self.right.reach(rows, cols))
+            return in_both(reached, [part for keys in joined for part in second.reach(rows, keys)])
+        return in_both(self.left.reach(rows, cols), self.right.reach(rows, cols))
 
     def may_reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the intersection of what the masks may reach."""
-        return _in_both(self.left.may_reach(rows, cols), self.right.may_reach(rows, cols))
-
-
-def _in_both(left: Sequence[range], right: Sequence[range]) -> tuple[range, ...]:
-    """Return the intersection of two sets of disjoint ranges, each in increasing order."""
-    common, i, j = [], 0, 0
-    while i < len(left) and j < len(right):
-        a, b = left[i], right[j]
-        common.append(range(max(a.start, b.start), min(a.stop, b.stop)))
-        if a.stop < b.stop:
-            i += 1
-        else:
-            j += 1
-    return merged(common)
+        return in_both(self.left.may_reach(rows, cols), self.right.may_reach(rows, cols))
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,6 +271,11 @@ class Not(Mask):
     def query_step(self) -> int:
         """The step of the mask."""
         return self.mask.query_step
+
+    @property
+    def n_edges(self) -> int:
+        """Those of the mask."""
+        return self.mask.n_edges
 
     @property
     def has_spans(self) -> bool:

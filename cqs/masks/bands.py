@@ -7,7 +7,8 @@ import numpy as np
 from cqs.checks import as_index, whole_number
 from cqs.errors import OptionError
 from cqs.masks.entries import Aligned, Entries, entries
-from cqs.masks.mask import Coverage, Mask, merged
+from cqs.masks.mask import Coverage, Mask
+from cqs.masks.runs import merged
 from cqs.types import Booleans, Integers
 
 __all__ = ["FARTHEST", "Causal", "NoMask", "PrefixLM", "Sinks", "SlidingWindow", "n_before"]

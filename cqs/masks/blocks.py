@@ -11,7 +11,8 @@ import numpy.typing as npt
 from cqs.checks import broadcasts, whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
-from cqs.masks.mask import Coverage, Mask
+from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
+from cqs.masks.runs import MOST_RUNS, runs_around
 from cqs.types import Booleans, Integers
 
 __all__ = ["Blocks"]
@@ -91,6 +92,11 @@ class Blocks(Mask):
         return not self._is_ragged
 
     @property
+    def n_edges(self) -> int:
+        """Most places at which a row of blocks begins or ceases to see keys; 0 if the mask is evaluated."""
+        return 0 if self._is_ragged else self._turns.shape[-1]
+
+    @property
     def _sizes(self) -> tuple[int, int]:
         assert isinstance(self.size, tuple)
         return self.size
@@ -151,10 +157,11 @@ class Blocks(Mask):
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the blocks of keys that the queries of any head see."""
         touched, size = self._touched(rows, cols), self._sizes[1]
-        seen = touched.any(axis=tuple(range(touched.ndim - 1)))
-        cuts = np.flatnonzero(np.diff(seen, prepend=False, append=False)) + cols.start // size
-        ends = np.clip(cuts * size, cols.start, cols.stop).tolist()
-        return tuple(range(start, stop) for start, stop in zip(ends[::2], ends[1::2], strict=True))
+        heads_and_rows, first = tuple(range(touched.ndim - 1)), cols.start // size
+        parts = range(0, touched.shape[-1], MOST_PAIRS)
+        seen = ((first + n, np.asarray(touched[..., n : n + MOST_PAIRS].any(axis=heads_and_rows))) for n in parts)
+        runs = runs_around(seen, max(self.n_edges, MOST_RUNS))
+        return tuple(range(max(run.start * size, cols.start), min(run.stop * size, cols.stop)) for run in runs)
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the areas of the visible blocks, which are smaller at the ends of the rectangle."""

@@ -5,21 +5,22 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
+from functools import reduce
+from itertools import groupby
+from operator import itemgetter, or_
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OptionError
+from cqs.masks.runs import merged, runs_around, union_of
 from cqs.types import Booleans, Integers
 
 if TYPE_CHECKING:
     from cqs.masks.algebra import And, Not, Or
 
-__all__ = [
-    "MOST_PAIRS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask", "merged", "union_of",
-]  # fmt: skip
-
+__all__ = ["MOST_PAIRS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 _SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
@@ -94,6 +95,11 @@ class Mask(ABC):
         """
         return 0
 
+    @property
+    def n_edges(self) -> int:
+        """Most `edges` that a query has from arrays, whose memory plans count. A few from rules are left out."""
+        return 0
+
     def at(self, index: tuple[int, ...]) -> "Mask":
         """Return the mask of one batch entry and head, given as an index into `(*B, H)`."""
         return self
@@ -131,7 +137,7 @@ class Mask(ABC):
         if not self.is_shared:
             return merged([part for mask in self._heads() for part in mask.reach(rows, cols)])
         if not self.has_edges:
-            return self._columns_seen(rows, cols)
+            return runs_around(self._columns_seen(rows, cols))
         for starts, stops, is_seen in self.segments(rows, cols):
             parts = merged([*parts, *union_of(starts[is_seen], stops[is_seen])])
         return parts
@@ -246,13 +252,10 @@ class Mask(ABC):
                     return Coverage.PARTIAL
         return Coverage.FULL if True in answers else Coverage.EMPTY
 
-    def _columns_seen(self, rows: range, cols: range) -> tuple[range, ...]:
-        """Return the exact `reach`, by evaluating all pairs."""
-        seen = np.zeros(len(cols), dtype=bool)
-        for part_rows, part in _blocks(rows, cols):
-            seen[part.start - cols.start : part.stop - cols.start] |= self.block(part_rows, part).any(axis=0)
-        cuts = (np.flatnonzero(np.diff(seen, prepend=False, append=False)) + cols.start).tolist()
-        return tuple(range(start, stop) for start, stop in zip(cuts[::2], cuts[1::2], strict=True))
+    def _columns_seen(self, rows: range, cols: range) -> Iterator[tuple[int, Booleans]]:
+        """Yield the first key of each part of `cols`, and which keys of the part any row sees."""
+        for part, blocks in groupby(_blocks(rows, cols), key=itemgetter(1)):
+            yield part.start, reduce(or_, (self.block(*block).any(axis=0) for block in blocks))
 
     def to_dict(self) -> dict[str, Any]:
         """Return the mask as plain JSON values, which `mask_from_dict` reads."""
@@ -337,29 +340,6 @@ class PerHeadMask(EvaluatedMask):
 def _in_tuples(value: Any) -> Any:
     """Return a value whose tuples are plain ones, which `torch.compile` knows."""
     return tuple(map(_in_tuples, value)) if isinstance(value, tuple) else value
-
-
-def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
-    """Return the union of ranges as disjoint ranges in increasing order, more than `most_gap` apart."""
-    union: list[range] = []
-    for part in sorted(parts, key=lambda part: part.start):
-        if not part:
-            continue
-        if union and part.start <= union[-1].stop + most_gap:
-            union[-1] = range(union[-1].start, max(union[-1].stop, part.stop))
-        else:
-            union.append(part)
-    return tuple(union)
-
-
-def union_of(starts: Integers, stops: Integers) -> tuple[range, ...]:
-    """Return the union of many ranges, some of them empty, as disjoint ranges in increasing order."""
-    order = np.argsort(starts[starts < stops], kind="stable")
-    sorted_starts, farthest = starts[starts < stops][order], np.maximum.accumulate(stops[starts < stops][order])
-    if not len(sorted_starts):
-        return ()
-    begins = np.flatnonzero(sorted_starts[1:] > farthest[:-1]) + 1  # nothing before reaches this far
-    return tuple(map(range, sorted_starts[[0, *begins]].tolist(), farthest[[*(begins - 1), -1]].tolist()))
 
 
 def _blocks(rows: range, cols: range) -> Iterator[tuple[range, range]]:

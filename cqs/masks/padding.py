@@ -11,7 +11,7 @@ from cqs.checks import whole_number
 from cqs.errors import ShapeError
 from cqs.masks.bands import Sinks
 from cqs.masks.entries import Entries, check_broadcast, check_together, entries, entry, most, shape_of
-from cqs.masks.mask import Coverage, Mask
+from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
 from cqs.types import Booleans, Integers
 
 __all__ = ["KeyLengths", "padding_of"]
@@ -142,12 +142,20 @@ def padding_of(seen: Booleans) -> Mask | None:
     >>> padding_of(np.array([[True, True, False], [True, False, False]]))
     KeyLengths(lengths=(2, 1), query_lengths=None)
     """
-    n_keys = seen.shape[-1]
-    n_seen = np.count_nonzero(seen, axis=-1)
-    if np.array_equal(seen, np.arange(n_keys) < np.asarray(n_seen)[..., None]):
+    n_seen = np.asarray(np.count_nonzero(seen, axis=-1))
+    if _begins_with(seen, True, n_seen):
         return KeyLengths(n_seen)
-    n_hidden = n_keys - n_seen
-    return ~KeyLengths(n_hidden) if np.array_equal(~seen, np.arange(n_keys) < np.asarray(n_hidden)[..., None]) else None
+    n_hidden = np.asarray(seen.shape[-1] - n_seen)
+    return ~KeyLengths(n_hidden) if _begins_with(seen, False, n_hidden) else None
+
+
+def _begins_with(seen: Booleans, value: bool, counts: Integers) -> bool:
+    """Whether the first `counts` keys of each entry have a value, and no others. Compares a few keys at a time."""
+    keys, step = range(seen.shape[-1]), max(MOST_PAIRS // max(counts.size, 1), 1)
+    return all(
+        np.array_equal(seen[..., part.start : part.stop] == value, np.arange(part.start, part.stop) < counts[..., None])
+        for part in (keys[n : n + step] for n in keys[::step])
+    )
 
 
 @dataclass(frozen=True, slots=True)

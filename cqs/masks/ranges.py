@@ -12,7 +12,8 @@ from cqs.checks import broadcasts
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
-from cqs.masks.mask import Mask, merged, union_of
+from cqs.masks.mask import Mask
+from cqs.masks.runs import merged, union_of
 from cqs.types import Booleans, Integers
 
 __all__ = ["Ranges"]

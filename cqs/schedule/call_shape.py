@@ -45,6 +45,8 @@ class CallShape:
         Whether the mask has no edges, so that it is evaluated pair by pair.
     query_step : int
         Number of queries of a block of the mask; see `Mask.query_step`.
+    n_edges : int
+        See `Mask.n_edges`.
     """
 
     batch: int
@@ -61,6 +63,7 @@ class CallShape:
     n_chunks: int = 1
     is_evaluated: bool = False
     query_step: int = 0
+    n_edges: int = 0
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
@@ -81,6 +84,7 @@ class CallShape:
             n_chunks=max(sizes.key_groups, 1),
             is_evaluated=not p.mask.has_edges,
             query_step=p.mask.query_step,
+            n_edges=p.mask.n_edges,
         )
 
     @property

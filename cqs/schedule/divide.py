@@ -6,7 +6,7 @@ from itertools import accumulate, pairwise
 
 from cqs.checks import whole_number
 from cqs.errors import OptionError
-from cqs.masks.mask import merged
+from cqs.masks.runs import merged
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule.bundling import bundled
 from cqs.schedule.task import Group, Strip, Task, Tile

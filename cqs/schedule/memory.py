@@ -11,6 +11,7 @@ from cqs.schedule.sizes import TaskSizes
 from cqs.units import format_bytes
 
 __all__ = [
+    "SINK_ROWS",
     "UNSEEN_BYTES",
     "WRITE_BYTES",
     "Footprint",
@@ -25,6 +26,7 @@ _CACHED_TASKS = 4  # recently created tasks that a plan keeps in its cache
 _KEPT_TILES, _TILE_BYTES = 4096, 100  # tiles in the cached tasks of a plan without a memory budget, and bytes of each
 WRITE_BYTES = 1 << 20  # part of the output that is converted and written at a time
 UNSEEN_BYTES = 128 << 10  # block of rows that see no key; small enough to be covered by _BASE_BYTES
+SINK_ROWS = 1 << 14  # rows, over all heads, that sink logits are added to at a time on a CPU
 _MERGE_VECTORS = 15  # temporary numbers per row of a merge on a CPU
 _DEVICE_BASE_BYTES = 2 << 20  # alignment of arrays to 512 bytes, and fragmentation of the memory pool
 _SHARE_FOR_SLOTS = 0.9  # share of the unplanned memory that slots may use; their sizes are rounded up
@@ -133,6 +135,7 @@ def footprint(
         inputs=in_flight * min(_inputs_bytes(setting, call, sizes, grain), all_inputs),
         results=result_bytes * ((1 if in_flight == 1 else 2 * in_flight) + setting.keeps_results)
         + _merging_bytes(setting, call, sizes, grain, rows_pending)
+        + _sinks_bytes(problem, setting, call)
         + unseen,
         kernel=kernel
         + setting.cached_bytes
@@ -252,6 +255,13 @@ def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain
         return step
     products = 2 * min(MERGE_BLOCK * call.wide, rows * call.row_bytes)
     return products + step + _MERGE_VECTORS * rows * call.shape.n_heads * call.wide
+
+
+def _sinks_bytes(p: AttentionProblem, setting: Setting, call: _Call) -> int:
+    """Return the temporary memory for adding sink logits to complete rows."""
+    n_heads = call.shape.n_heads
+    n_rows = n_heads * p.n_queries if setting.is_for_gpu else min(max(SINK_ROWS, n_heads), n_heads * p.n_queries)
+    return _MERGE_VECTORS * n_rows * call.wide * setting.has_sink_logits
 
 
 def _inputs_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain) -> int:

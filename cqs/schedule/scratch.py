@@ -12,6 +12,7 @@ from cqs.schedule.task import largest_cut
 __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_SHARES",
+    "FEW_PAIRS",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
     "LEAST_UNITS",
@@ -60,7 +61,8 @@ _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies ex
 _UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
-_MASK_COLUMNS = 128  # columns that a mask is evaluated for at a time
+_EDGE_BYTES = 400  # for an edge of a mask: segments, runs of keys and their pieces in tables
+_MASK_COLUMNS, FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 MERGE_BLOCK = 1 << 18  # elements that a CPU merges at a time; they fit in a core's cache
@@ -304,8 +306,10 @@ def mask_bytes(call: CallShape, rows: int) -> int:
     """Bound the memory for evaluating a mask on a block of rows."""
     if not call.is_masked:
         return 0
-    pairs = rows * min(_MASK_COLUMNS, call.n_keys)
-    return PAIR_BYTES * (max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS)) if call.is_evaluated else pairs)
+    pairs = min(max(rows * _MASK_COLUMNS, FEW_PAIRS), rows * call.n_keys)
+    if call.is_evaluated:
+        pairs = max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS))
+    return PAIR_BYTES * pairs + _EDGE_BYTES * call.n_edges
 
 
 def _carefully(call: CallShape, n_keys: int, block: int) -> int:

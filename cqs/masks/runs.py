@@ -1,0 +1,66 @@
+"""Sets of keys as runs: disjoint ranges in increasing order."""
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from cqs.types import Booleans, Integers
+
+__all__ = ["MOST_RUNS", "in_both", "merged", "runs_around", "union_of"]
+
+MOST_RUNS = 1024  # that are made of an array; each takes 100 bytes, and a kernel some time
+
+
+def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
+    """Return the union of ranges as disjoint ranges in increasing order, more than `most_gap` apart."""
+    union: list[range] = []
+    for part in sorted(parts, key=lambda part: part.start):
+        if not part:
+            continue
+        if union and part.start <= union[-1].stop + most_gap:
+            union[-1] = range(union[-1].start, max(union[-1].stop, part.stop))
+        else:
+            union.append(part)
+    return tuple(union)
+
+
+def union_of(starts: Integers, stops: Integers) -> tuple[range, ...]:
+    """Return the union of many ranges, some of them empty, as disjoint ranges in increasing order."""
+    order = np.argsort(starts[starts < stops], kind="stable")
+    sorted_starts, farthest = starts[starts < stops][order], np.maximum.accumulate(stops[starts < stops][order])
+    if not len(sorted_starts):
+        return ()
+    begins = np.flatnonzero(sorted_starts[1:] > farthest[:-1]) + 1  # nothing before reaches this far
+    return tuple(map(range, sorted_starts[[0, *begins]].tolist(), farthest[[*(begins - 1), -1]].tolist()))
+
+
+def in_both(left: Sequence[range], right: Sequence[range]) -> tuple[range, ...]:
+    """Return the intersection of two sets of disjoint ranges, each in increasing order."""
+    common, i, j = [], 0, 0
+    while i < len(left) and j < len(right):
+        a, b = left[i], right[j]
+        common.append(range(max(a.start, b.start), min(a.stop, b.stop)))
+        if a.stop < b.stop:
+            i += 1
+        else:
+            j += 1
+    return merged(common)
+
+
+def runs_around(parts: Iterable[tuple[int, Booleans]], most: int = MOST_RUNS) -> tuple[range, ...]:
+    """Return at most `most` runs that contain the keys which are seen. If there are more, the smallest gaps are closed.
+
+    `parts` are the number of a key and whether it and the next keys are seen, in increasing order.
+
+    >>> runs_around([(10, np.array([1, 0, 1, 1], bool)), (14, np.array([1, 0, 0, 1], bool))], most=2)
+    (range(10, 15), range(17, 18))
+    """
+    cuts = np.empty(0, np.int64)  # start and stop of each run
+    for first, seen in parts:
+        cuts = np.concatenate([cuts, np.flatnonzero(np.diff(seen, prepend=False, append=False)) + first])
+        if len(cuts):
+            gaps = cuts[1:-1].reshape(-1, 2)
+            widths = gaps[:, 1] - gaps[:, 0]
+            widest = np.sort(np.argsort(-widths, kind="stable")[: most - 1])
+            cuts = np.concatenate([cuts[:1], gaps[widest[widths[widest] > 0]].ravel(), cuts[-1:]])
+    return tuple(map(range, cuts[::2].tolist(), cuts[1::2].tolist()))
