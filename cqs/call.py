@@ -26,8 +26,8 @@ from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.sources import InputSource, Output, Target, like_of, open_inputs, open_output, refuse_overlap
-from cqs.sources.overlap import is_in, refuse_mapped
+from cqs.sources import ArrayInput, InputSource, Output, Target, like_of, open_inputs, open_output, refuse_overlap
+from cqs.sources.overlap import is_in, refuse_shared
 from cqs.types import Array
 from cqs.units import format_bytes, parse_bytes
 
@@ -182,7 +182,7 @@ def _refuse_overlaps(
     for name, array in [*(("mask", x) for x in problem.mask.arrays), *of_bias] if out is not None else ():
         if target.kind == "given":
             refuse_overlap(out, **{name: array})
-        refuse_mapped(out, name, array)
+        refuse_shared(out, {name: ArrayInput(array)})
 
 
 def _check_keeping(job: Job, engine: Engine, out: Any) -> None:

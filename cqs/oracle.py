@@ -28,12 +28,12 @@ _AREA = 2 << 20  # elements of a block of scores, keys or values: 16 MiB in floa
 
 
 def as_numpy(name: str, array: Any) -> npt.NDArray[Any]:
-    """Return a view of an array of any library as a NumPy array. bfloat16 and CuPy arrays are copied.
+    """Return a view of an array of any library as a NumPy array. bfloat16 and arrays on GPUs are copied.
 
     Raises
     ------
     BackendError
-        If this is not an array, or one that NumPy cannot read, such as a torch tensor on a GPU.
+        If this is not an array, or one that NumPy cannot read.
     """
     xp = namespace_of(**{name: array})  # refuses masked arrays, whose wrong numbers would not be compared
     if isinstance(array, np.ndarray):

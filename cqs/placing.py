@@ -61,7 +61,8 @@ def choose_place(
     BackendError, OptionError
         If a device, library or kernel is missing, or they do not fit together.
     """
-    xp = namespace_of(q=like_of(source.q))
+    like = like_of(source.q)
+    xp = namespace_of(q=like)
     chosen = chosen_devices(backend, devices, xp)
     if chosen and engine is not None:
         raise OptionError.of("engine", "be left out with devices, which run the tasks", repr(engine), "drop one")
@@ -78,7 +79,7 @@ def choose_place(
         )
         return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory)
     runner, is_staged = default_engine if engine is None else as_engine(engine), source.is_staged
-    threads, in_flight = concurrency(runner, xp, needs_little=memory is not None or is_staged)
+    threads, in_flight = concurrency(runner, like, needs_little=memory is not None or is_staged)
     read_bytes = source.read_bytes + target.write_bytes
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
     in_place = replace(

@@ -2,7 +2,7 @@
 
 import math
 import operator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Self
@@ -13,7 +13,7 @@ import numpy as np
 from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import And, Causal, Documents, Mask, NoMask, Not, Or, is_json, mask_from_dict
-from cqs.masks.conversion import as_mask
+from cqs.masks.conversion import as_mask, check_causal_bias
 from cqs.types import Array, DType
 from cqs.units import shortened
 
@@ -119,7 +119,7 @@ class AttentionProblem:
             value_width=E,
             dtype=dtypes["q"],
             scale=_checked_scale(scale, D),
-            mask=_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S),
+            mask=_checked_mask(mask, is_causal, T, S).bind(tuple(batch), H, T, S),
         )
 
     @property
@@ -209,7 +209,8 @@ class AttentionProblem:
         inputs = {name: SimpleNamespace(shape=x, dtype=problem.dtype) for name, x in problem.input_shapes.items()}
         _check_shapes({name: _checked_shape(name, x) for name, x in inputs.items()})
         _check_dtypes({name: dtype_name(x) for name, x in inputs.items()})
-        return problem
+        mask = problem.mask.bind(problem.batch, problem.n_heads, problem.n_queries, problem.n_keys)
+        return replace(problem, scale=_checked_scale(problem.scale, problem.width), mask=mask)
 
 
 def _described(mask: Mask) -> str:
@@ -309,7 +310,7 @@ def _checked_scale(scale: float | None, D: int) -> float:
     return number
 
 
-def _checked_mask(mask: Mask | Array | None, is_causal: bool) -> Mask:
+def _checked_mask(mask: Mask | Array | None, is_causal: bool, T: int, S: int) -> Mask:
     is_causal = true_or_false("is_causal", is_causal, "for an offset use `mask=Causal(offset)`")
     if mask is None:
         return Causal() if is_causal else NoMask()
@@ -319,4 +320,5 @@ def _checked_mask(mask: Mask | Array | None, is_causal: bool) -> Mask:
             remedy = "give `is_causal=True` to `Documents`, and leave it out here"
         got = repr(mask) if isinstance(mask, Mask) else f"a {type(mask).__name__}"
         raise OptionError.of("mask", "be left out when `is_causal=True`", got, remedy)
+    check_causal_bias(mask, T, S)
     return as_mask("mask", mask)

@@ -182,6 +182,21 @@ def test_errors_are_those_of_attention() -> None:
         compiled(x)
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # of PyTorch's own rules
+def test_forward_mode_is_refused_in_graphs_instead_of_giving_zeros() -> None:
+    class Layer(torch.nn.Module):
+        def forward(self, x: Any) -> Any:
+            return cqs.autograd.attention(x, x, x) + x
+
+    x, forward_ad = numbers(2, 9, 4).detach(), torch.autograd.forward_ad
+    for layer in (torch.export.export(Layer(), (x,)).module(), torch.compile(Layer(), backend="eager")):
+        layer(x)
+        with pytest.raises(BackendError, match="in reverse mode"):
+            torch.func.jvp(layer, (x,), (x,))
+        with pytest.raises(BackendError, match="in reverse mode"), forward_ad.dual_level():
+            layer(forward_ad.make_dual(x, x))
+
+
 def test_a_model_with_attention_can_be_exported() -> None:
     class Layer(torch.nn.Module):
         def forward(self, x: Any) -> Any:

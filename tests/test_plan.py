@@ -90,6 +90,22 @@ def test_text_that_is_no_plan_is_refused(text: str) -> None:
         Plan.from_json(text)
 
 
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        *(("setting", "threads", value) for value in (None, 0, "2")),
+        *(("setting", name, "x") for name in ("keeps_lse", "output_dtype", "chunk", "memory")),
+        ("grain", "block_bytes", None),
+        ("problem", "scale", "1"),
+        ("problem", "mask", Causal([1, 2, 3]).to_dict()),
+    ],
+    ids=str,
+)
+def test_a_plan_with_an_edited_value_that_cannot_be_is_refused(part: str, name: str, value: object) -> None:
+    with pytest.raises(cqs.errors.CQSError, match=f"{name}|threads|dtype|chunks|offset"):
+        Plan.from_json(with_changes(**{part: json.loads(with_changes())[part] | {name: value}}))
+
+
 @pytest.mark.parametrize("change", [{"base": [0, 1, 4]}, {"base": []}, {"base": [0, 1, 3.5]}, {"workers": 8}], ids=str)
 def test_a_plan_with_a_corrupted_cover_is_refused(change) -> None:
     with pytest.raises(QuorumError):

@@ -34,6 +34,7 @@ __all__ = [
     "is_dual",
     "is_numpy",
     "is_of_jax",
+    "is_on_gpu",
     "is_out_of_memory",
     "is_tensor",
     "is_writeable",
@@ -138,6 +139,7 @@ def on_host(array: Array) -> npt.NDArray[np.generic]:
     if is_jax_array(array):
         return np.asarray(array)  # NumPy cannot import bfloat16 through DLPack
     array = array.resolve_neg() if is_negative(array) else array
+    array = array.cpu() if is_tensor(array) and is_on_gpu(array) else array
     return array.get() if is_cupy_array(array) else np.from_dlpack(array)
 
 
@@ -166,8 +168,15 @@ def is_tensor(array: Array) -> bool:
     return bool(is_torch_array(array))
 
 
+def is_on_gpu(array: Any) -> bool:
+    """Whether an object is an array of CuPy, or a PyTorch tensor on a CUDA device."""
+    return bool(is_cupy_array(array) or (is_tensor(array) and array.is_cuda))
+
+
 def usual_threads(array: Any) -> int:
     """Return on how many threads a call computes by default: one per CPU, or PyTorch's number for its tensors."""
+    if is_on_gpu(array):  # other threads have other current streams
+        return 1
     return available_cpus(sys.modules["torch"].get_num_threads() if is_torch_array(array) else None)
 
 

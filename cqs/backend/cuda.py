@@ -99,7 +99,7 @@ class CudaDevice:
 
 
 @contextmanager
-def arrays_device(array: Array, memory: int | None) -> Iterator[None]:
+def arrays_device(array: Array, memory: int | None = None) -> Iterator[None]:
     """Make the device of a CuPy array current, and limit the memory allocated on it. Do nothing for other arrays.
 
     Raises

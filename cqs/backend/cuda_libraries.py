@@ -84,6 +84,10 @@ def missing_library() -> tuple[str, str] | None:
         except (ImportError, OSError, RuntimeError) as error:
             reason = str(error).partition("\n")[0]
             return f"no {name} that can be loaded ({reason})", f'pip install "cupy-cuda{_major(cupy)}x[ctk]"'
+    of_nvrtc, of_driver = cupy.cuda.nvrtc.getVersion()[0], cupy.cuda.runtime.driverGetVersion() // 1000
+    if of_nvrtc > max(of_driver, _major(cupy)):  # CuPy loads the newest that is installed
+        lack = f"NVRTC {of_nvrtc}, whose code a driver for CUDA {of_driver} cannot run"
+        return lack, "pip uninstall nvidia-cuda-nvrtc"
     return None
 
 

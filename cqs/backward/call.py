@@ -7,6 +7,7 @@ from math import prod
 from typing import Any, Literal, Never, Unpack, overload
 
 from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
+from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
 from cqs.backward.adder import GradientAdder
@@ -207,6 +208,7 @@ def attention_backward(
         opened = {name: stack.enter_context(closing(open_input(name, x))) for name, x in (("dout", dout), ("out", out))}
         problem = AttentionProblem.of(inputs.q, inputs.k, inputs.v, mask=mask, is_causal=is_causal, scale=scale)
         like = like_of(inputs.q)
+        stack.enter_context(arrays_device(like))
         _check_forward(problem, like, opened, lse)
         if dlse is not None:
             check_dlse(dlse, lse)
@@ -265,7 +267,7 @@ def _kernel(name: str, xp: Namespace) -> str:
 
 def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str) -> Setting:
     """Return the setting that the plan is made for."""
-    threads, in_flight = concurrency(engine, namespace_of(q=like))
+    threads, in_flight = concurrency(engine, like)
     is_differentiated = scores is not None and scores.score_mod is not None
     return Setting(
         kernel=kernel, threads=threads, in_flight=in_flight, changes_scores=scores is not None,

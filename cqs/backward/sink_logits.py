@@ -3,6 +3,7 @@
 from math import prod
 
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, row_dots, without_gradients
+from cqs.backend.cuda import arrays_device
 from cqs.backward.source import check_dlse, defined_dlse
 from cqs.checks import broadcasts
 from cqs.errors import DTypeError, ShapeError
@@ -61,7 +62,7 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
     if dlse is not None:
         check_dlse(dlse, lse)
     wide = dtype_of(xp, dtype_name(lse))
-    with plain_arithmetic():
+    with arrays_device(lse), plain_arithmetic():
         logits = xp.astype(sink_logits, wide, copy=False)[..., None]
         of_rows = unseeing(xp, lse)
         of_heads = xp.zeros(tuple(lse.shape[:-1]), dtype=wide, device=lse.device)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pickle import PicklingError
 from typing import Any, Protocol, cast
 
-from cqs.backend.arrays import is_cupy, usual_threads
+from cqs.backend.arrays import is_on_gpu, usual_threads
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
 from cqs.checks import whole_number
 from cqs.engines.turns import Accept, Turns
@@ -18,7 +18,7 @@ from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
 from cqs.machine import available_cpus
 from cqs.schedule import Plan, Setting
-from cqs.types import Namespace
+from cqs.types import Array
 from cqs.worker import TaskResult, Worker
 
 __all__ = ["Accept", "Engine", "ExecutorEngine", "LocalEngine", "as_engine", "concurrency"]
@@ -219,15 +219,15 @@ def _has(engine: object, method: str) -> bool:
     return not isinstance(engine, type) and callable(getattr(engine, method, None))
 
 
-def concurrency(engine: Engine, xp: Namespace, needs_little: bool = False) -> tuple[int, int]:
+def concurrency(engine: Engine, like: Array, needs_little: bool = False) -> tuple[int, int]:
     """Return the number of threads that an engine computes on, and the number of tasks that it runs at a time.
 
     Parameters
     ----------
     engine : Engine
         An engine, see `as_engine`.
-    xp : namespace
-        Array library that the tasks compute with.
+    like : array
+        An array of the library and device that the tasks compute with.
     needs_little : bool
         Whether to save memory by running one task at a time on all threads of this process, instead of one per thread.
 
@@ -236,7 +236,7 @@ def concurrency(engine: Engine, xp: Namespace, needs_little: bool = False) -> tu
     OptionError
         If the engine uses an executor and the arrays are on a GPU.
     """
-    if is_cupy(xp):
+    if is_on_gpu(like):
         if isinstance(engine, ExecutorEngine):  # its threads have another current device and stream
             rule, remedy = "not be an executor for arrays on a GPU", "leave it out, or give NumPy arrays and `devices`"
             raise OptionError.of("engine", rule, repr(engine.executor), remedy)

@@ -109,6 +109,8 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
                 rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
                 raise DTypeError.of("attention_mask", rule, str(mask.dtype), remedy)
             mask, bias = None, mask if bias is None else bias + mask
+        elif isinstance(mask, torch.Tensor) and mask.is_cuda:  # masks are evaluated on the host
+            mask = mask.cpu()
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
         arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]

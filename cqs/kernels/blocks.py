@@ -95,14 +95,12 @@ def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:
 
 def in_chunks(pieces: Sequence[range], sizes: Sequence[int]) -> list[tuple[int, range]]:
     """Locate columns in concatenated arrays of the given sizes: return (array number, range within it) pairs."""
-    places = []
+    starts, places = list(accumulate(sizes, initial=0)), []
     for piece in pieces:
-        first = 0
-        for number, size in enumerate(sizes):
-            start, stop = max(piece.start - first, 0), min(piece.stop - first, size)
-            if start < stop:
-                places.append((number, range(start, stop)))
-            first += size
+        for n in range(bisect_right(starts, piece.start) - 1, min(bisect_left(starts, piece.stop), len(sizes))):
+            part = range(max(piece.start - starts[n], 0), min(piece.stop - starts[n], sizes[n]))
+            if part:
+                places.append((n, part))
     return places
 
 

@@ -5,6 +5,7 @@ All rows of a block see the same blocks of keys, which are looked up for one of 
 """
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 import numpy as np
 
@@ -38,10 +39,12 @@ def table_of_steps(region: Region, sizes: Sequence[int], blocks: Sequence[range]
 
     Returns None if the mask is not block-sparse, or combined in another way. The same if a block of rows crosses the
     end of a block of the mask or sees more than `most_keys` keys, or if the runs of keys are not the chunks, whose
-    sizes are `sizes`.
+    sizes are `sizes`, or are not in the order of their tokens.
     """
     common, rest = _split(region.mask)
     if common is None or not rest.has_edges or [len(keys) for keys in region.keys] != list(sizes):
+        return None
+    if any(one.stop > other.start for one, other in pairwise(region.keys)):
         return None
     ends = np.array([(rows.start, rows.stop) for rows in blocks], np.int64)
     runs, tokens = (of(ends - np.array([0, 1])) for of in (region.runs_of, region.tokens_of))
@@ -96,13 +99,18 @@ def _pieces(
     and `hulls` the keys that some of the rows see otherwise.
     """
     starts, stops, is_seen = segments
-    seen = np.stack([np.maximum(starts, hulls[0][:, None]), np.minimum(stops, hulls[1][:, None])])
+    starts, stops = np.maximum(starts, hulls[0][:, None]), np.minimum(stops, hulls[1][:, None])
+    is_seen = is_seen & (starts < stops)
+    blocks, starts, stops = np.nonzero(is_seen)[0], starts[is_seen], stops[is_seen]
     of_chunks, n_keys = region.key_starts
-    seen = np.clip(seen[..., None], of_chunks, of_chunks + n_keys)  # (2, blocks, segments, chunks)
-    is_piece = (seen[0] < seen[1]) & is_seen[..., None] & region.owned[runs, None]
-    blocks, _, chunks = np.nonzero(is_piece)
-    first, last = seen[:, is_piece]
-    return blocks, chunks, first, last
+    ends = of_chunks + n_keys
+    first_chunks = np.searchsorted(ends, starts, side="right")
+    n_chunks = np.maximum(np.searchsorted(of_chunks, stops) - first_chunks, 0)  # that each segment meets
+    segment = np.repeat(np.arange(len(starts)), n_chunks)
+    chunks = np.arange(len(segment)) + (first_chunks + n_chunks - np.cumsum(n_chunks))[segment]
+    first, last = np.maximum(starts[segment], of_chunks[chunks]), np.minimum(stops[segment], ends[chunks])
+    is_piece = (first < last) & region.owned[runs[blocks[segment]], chunks]
+    return blocks[segment[is_piece]], chunks[is_piece], first[is_piece], last[is_piece]
 
 
 def _split(mask: Mask) -> tuple[Mask | None, Mask]:

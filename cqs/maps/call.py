@@ -7,6 +7,7 @@ from typing import Any, Never
 
 import cqs.api
 from cqs.backend.arrays import dtype_of, is_tensor, namespace_of, plain_arithmetic, without_gradients
+from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
 from cqs.checks import check_inputs, check_listener, check_places
@@ -23,7 +24,7 @@ from cqs.schedule import Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.sources import ArrayInput, like_of, open_input
-from cqs.types import Array, InputLike, Namespace
+from cqs.types import Array, InputLike
 
 __all__ = ["attention_map"]
 
@@ -124,6 +125,7 @@ def attention_map(
         inputs = {name: stack.enter_context(closing(open_input(name, x))) for name, x in (("q", q), ("k", k))}
         problem = AttentionProblem.of(inputs["q"], inputs["k"], inputs["k"], **rule)
         like, xp = like_of(inputs["q"]), namespace_of(**{name: like_of(x) for name, x in inputs.items()})
+        stack.enter_context(arrays_device(like))
         bins = Bins.of("rows", rows, problem.n_queries), Bins.of("columns", columns, problem.n_keys)
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
         if sink_logits is not None:
@@ -138,7 +140,7 @@ def attention_map(
         rest = None
         if is_coarse(lse):
             rest = ArrayInput(rounding_errors(problem, q, k, lse, engine=runner, **changes)[..., None])
-        scheduler = Scheduler(workers, strategy, setting=_setting(runner, xp, scores is not None))
+        scheduler = Scheduler(workers, strategy, setting=_setting(runner, like, scores is not None))
         plan = cached_plan(scheduler, problem)
         adder = MapAdder(plan, bins)
         of_rows = ArrayInput(lse[..., None])
@@ -150,9 +152,9 @@ def attention_map(
             return hand_out(xp.asarray(adder.result(), dtype=dtype, device=like.device))
 
 
-def _setting(engine: Engine, xp: Namespace, changes_scores: bool) -> Setting:
+def _setting(engine: Engine, like: Array, changes_scores: bool) -> Setting:
     """Return the setting that the plan is made for."""
-    threads, in_flight = concurrency(engine, xp)
+    threads, in_flight = concurrency(engine, like)
     return Setting(kernel="blockwise", threads=threads, in_flight=in_flight, changes_scores=changes_scores)
 
 

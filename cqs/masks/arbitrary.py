@@ -187,7 +187,8 @@ class _Rule(EvaluatedMask):
         """Call the function, and check the dtype and shape of its result."""
         with of_arrays("mask", "be a function of (b, h, q_idx, k_idx)"):
             arguments = self.b, self.h, q_idx.copy(), k_idx.copy()  # which the function may change
-            seen = np.asarray(answer(self.function, self.tensors, arguments))
+            seen = answer(self.function, self.tensors, arguments)
+            seen = np.asarray(seen.cpu() if getattr(seen, "is_cuda", False) else seen)
         shape = np.broadcast_shapes(q_idx.shape, k_idx.shape)
         if seen.dtype != bool:
             rule, got = "return booleans", f"{seen.dtype} from {self.function!r}"

@@ -14,7 +14,7 @@ from cqs.masks.blocks import Blocks
 from cqs.masks.mask import Mask
 from cqs.types import Booleans
 
-__all__ = ["as_mask", "is_causal_bias"]
+__all__ = ["as_mask", "check_causal_bias", "is_causal_bias"]
 
 _EXAMPLES = {
     "Blocks": "Blocks(layout, size=128)",
@@ -58,6 +58,15 @@ def as_mask(name: str, value: Any) -> Mask:
 def is_causal_bias(value: Any) -> bool:
     """Return whether a value is a `CausalBias` of PyTorch: a mask that looks like a tensor, but has no numbers."""
     return type(value).__module__ == "torch.nn.attention.bias"
+
+
+def check_causal_bias(mask: Any, n_queries: int, n_keys: int) -> None:
+    """Refuse a `causal_lower_right` of PyTorch that was made for other lengths, and so has another diagonal."""
+    is_lower_right = is_causal_bias(mask) and mask.variant.name == "LOWER_RIGHT"
+    if is_lower_right and mask.seq_len_kv - mask.seq_len_q != n_keys - n_queries:
+        rule = f"be made for {n_queries} queries and {n_keys} keys"
+        got = f"one for {mask.seq_len_q} and {mask.seq_len_kv}"
+        raise ShapeError.of("mask", rule, got, "make it again, or give `cqs.masks.Causal(offset)`")
 
 
 def _of_block_mask(mask: Any) -> Mask:

@@ -9,6 +9,7 @@ from cqs.types import Booleans, Integers
 __all__ = ["MOST_RUNS", "in_both", "merged", "runs_around", "union_of"]
 
 MOST_RUNS = 1024  # that are made of an array; each takes 100 bytes, and a kernel some time
+_AT_ONCE = 1 << 13  # keys, in a few arrays of 64 KiB
 
 
 def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
@@ -56,7 +57,7 @@ def runs_around(parts: Iterable[tuple[int, Booleans]], most: int = MOST_RUNS) ->
     (range(10, 15), range(17, 18))
     """
     cuts = np.empty(0, np.int64)  # start and stop of each run
-    for first, seen in parts:
+    for first, seen in ((first + n, x[n : n + _AT_ONCE]) for first, x in parts for n in range(0, len(x), _AT_ONCE)):
         cuts = np.concatenate([cuts, np.flatnonzero(np.diff(seen, prepend=False, append=False)) + first])
         if len(cuts):
             gaps = cuts[1:-1].reshape(-1, 2)

@@ -161,7 +161,7 @@ class Plan(Projection):
             values: dict[str, Any] = json.loads(text)
             if values["format"] != _FORMAT:
                 raise ValueError(f"the format {values['format']!r}")
-            cut, setting = Cut.from_dict(values), Setting(**values["setting"])
+            cut, setting = Cut.from_dict(values), Setting.from_dict(values["setting"])
             problem = AttentionProblem.from_dict(values["problem"])
             return cls(problem, cut.strategy, cut.workers, cut.base, cut.grain, setting)
         except CQSError:

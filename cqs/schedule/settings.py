@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, field
 from math import prod
-from typing import Literal
+from typing import Any, Literal, Self
 
 from cqs.checks import whole_number
 from cqs.machine import available_cpus
-from cqs.problem import AttentionProblem
+from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.task import HeadBlock
 
 __all__ = ["BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "head_block", "largest_block", "n_head_blocks"]
@@ -47,7 +47,7 @@ class Grain:
     def __post_init__(self) -> None:
         for name in self.__slots__:
             value = getattr(self, name)
-            if value is not None:
+            if value is not None or name in ("block_bytes", "entries"):
                 object.__setattr__(self, name, whole_number(name, value, 1, "let `Scheduler` choose it"))
 
     @property
@@ -131,6 +131,20 @@ class Setting:
         object.__setattr__(self, "devices", tuple(self.devices))  # JSON has lists instead of tuples
         object.__setattr__(self, "chunk", tuple(self.chunk))
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
+
+    @classmethod
+    def from_dict(cls, values: dict[str, Any]) -> Self:
+        """Create a setting from its fields as JSON values. Raise a TypeError or ValueError if they are not valid."""
+        setting, example = cls(**values), cls(output_dtype="", memory=0)
+        for name in cls.__slots__:
+            value, kind = getattr(setting, name), type(getattr(example, name))
+            if type(value) is not kind and not (value is None and name in ("output_dtype", "memory")):
+                raise TypeError(f"`{name}` is {value!r}")
+        if min(setting.threads, setting.in_flight) < 1 or setting.output_dtype not in (None, *DTYPES):
+            raise ValueError("the numbers of threads and tasks, or the dtype of the output")
+        if list(map(type, setting.chunk)) != [int, int] or not all(isinstance(x, str) for x in setting.devices):
+            raise ValueError("the chunks or the devices")
+        return setting
 
     @property
     def is_one_by_one(self) -> bool:

@@ -152,12 +152,12 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
             raise
         slice_output = SliceOutput(out)
         return _written(slice_output, problem, source, slice_output.begin)
-    inputs = {"q": source.q, "k": source.k, "v": source.v}
+    inputs = _by_name(source)
     check_out(out, problem, **{name: x.array for name, x in inputs.items() if isinstance(x, ArrayInput)})
     views = {name: x.first for name, x in inputs.items() if isinstance(x, SliceInput)}
     refuse_overlap(out, **{name: first for name, first in views.items() if first is not None})
     namespace_of(q=like, out=out)
-    refuse_shared(out, source)
+    refuse_shared(out, inputs)
     return Target("given", dtype_name(out), lambda: ArrayOutput(out))
 
 
@@ -168,7 +168,7 @@ def _written(output: Output, problem: AttentionProblem, source: InputSource, beg
     allowed = sorted({problem.dtype, problem.accumulator_dtype})
     if dtype_name(output) not in allowed:
         raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), "make another")
-    refuse_shared(getattr(output, "array", output), source)
+    refuse_shared(getattr(output, "array", output), _by_name(source))
     return Target("written", dtype_name(output), begin, getattr(output, "write_bytes", 0), cached_bytes([output]))
 
 
@@ -184,10 +184,14 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
         rule = "be new, or a Zarr array, which it then replaces"
         raise OptionError.of("out", rule, os.fspath(path), "write to another directory")
     for written in (target, unfinished_of(target)):
-        refuse_shared(written, source)
+        refuse_shared(written, _by_name(source))
     dtype = _file_dtype(problem)
     write_bytes = file_write_bytes(problem.out_shape, np.dtype(dtype).itemsize) if kind is ZarrFileOutput else 0
     return Target("written", dtype, lambda: kind.create(target, problem.out_shape, np.dtype(dtype)), write_bytes)
+
+
+def _by_name(source: InputSource) -> dict[str, Input]:
+    return {"q": source.q, "k": source.k, "v": source.v}
 
 
 def _file_dtype(problem: AttentionProblem) -> str:

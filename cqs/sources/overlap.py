@@ -1,6 +1,7 @@
 """Checking whether an output on disk is also an input."""
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,21 +12,21 @@ from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
 from cqs.sources.npy import NpyInput
 from cqs.sources.slices import file_of
-from cqs.sources.source import InputSource
+from cqs.sources.source import Input
 from cqs.sources.zarrs import directory_of
 
-__all__ = ["is_in", "refuse_mapped", "refuse_shared"]
+__all__ = ["is_in", "refuse_shared"]
 
 
-def refuse_shared(out: Any, source: InputSource) -> None:
+def refuse_shared(out: Any, inputs: Mapping[str, Input]) -> None:
     """Refuse an output that is also an input, or that contains one.
 
     Parameters
     ----------
     out : path, or array on disk or mapped into memory
         The output.
-    source : InputSource
-        The inputs, which are read while the output is written.
+    inputs : mapping of str to Input
+        What is read while the output is written, by the names of the arguments.
 
     Raises
     ------
@@ -33,28 +34,14 @@ def refuse_shared(out: Any, source: InputSource) -> None:
         If an input is in the output. The message names the input.
     """
     places = [Path(out)] if isinstance(out, (str, os.PathLike)) else _places_of(out)
-    for name, x in (("q", source.q), ("k", source.k), ("v", source.v)):
+    for name, x in inputs.items():
         array = getattr(x, "array", x)
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else _places_of(array)
         if _is_same(out, array) or any(is_in(place, target) for place in input_places for target in places):
-            raise _shared(name, places[0] if places else out)
-
-
-def refuse_mapped(out: Any, name: str, array: Any) -> None:
-    """Refuse an output whose file an array of this name, such as a mask, is a memory map of. See `refuse_shared`."""
-    mapped = _mapped(array)
-    if mapped is None:
-        return
-    is_path = isinstance(out, (str, os.PathLike))
-    if is_in(Path(mapped.filename), Path(out)) if is_path else _share_bytes(out, array):
-        raise _shared(name, mapped.filename)
-
-
-def _shared(name: str, place: object) -> OptionError:
-    rule = f"not be an input: `{name}` is still read while it is written"
-    return OptionError.of("out", rule, str(place), "write to another file")
+            rule = f"not be an input: `{name}` is still read while it is written"
+            raise OptionError.of("out", rule, str(places[0] if places else out), "write to another file")
 
 
 def _places_of(array: Any) -> list[Path]:

@@ -1,0 +1,103 @@
+"""Calls whose arrays are on a GPU already: tensors that NumPy cannot read, and CuPy arrays of another device."""
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NoReturn
+
+import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
+import numpy as np
+import pytest
+from fake_cupy import Machine, install
+
+import cqs
+from cqs.errors import BackendError, OptionError
+from cqs.masks import Predicate
+from cqs.testing import assert_exact, assert_exact_gradients
+
+X = np.random.default_rng(0).standard_normal((2, 600, 8), dtype=np.float32)
+
+
+def test_every_call_computes_on_the_device_of_its_arrays(machine: Machine) -> None:
+    import cupy
+
+    with cupy.cuda.Device(1):
+        x, sinks = cupy.asarray(X[:, :50]), cupy.zeros(2, np.float32)
+    out, lse = cqs.attention(x, x, x, return_lse=True)
+    gradients = cqs.attention_backward(x, x, x, x, out, lse)
+    merged = cqs.merge(cqs.Partial(out, lse), cqs.Partial(out, lse))
+    others = cqs.attention_map(x, x, rows=2, columns=2), cqs.backward.sink_logits_backward(x, out, lse, sinks)
+    assert {array.device.id for array in (*gradients, merged.out, *others)} == {1}
+    assert cupy.cuda.Device().id == 0
+    with cupy.cuda.Device(1):
+        assert_exact_gradients([gradient.get() for gradient in gradients], *[X[:, :50]] * 4)
+
+
+def test_a_compiler_that_is_too_new_for_the_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    install(monkeypatch, n_devices=1)
+    import cupy
+
+    monkeypatch.setattr(cupy.cuda.driver, "get_build_version", lambda: 12090)
+    monkeypatch.setattr(cupy.cuda.runtime, "driverGetVersion", lambda: 12080)
+    with pytest.raises(BackendError, match=r"NVRTC 13, whose code a driver for CUDA 12 cannot run; pip uninstall"):
+        cqs.attention(X, X, X, backend="cupy")
+
+
+@pytest.fixture
+def on_gpu() -> Iterator[Any]:
+    """A class of tensors that claim to be on a GPU, and leave it only by `cpu`. It notes the threads that use it."""
+    torch = pytest.importorskip("torch")
+    from torch.overrides import TorchFunctionMode
+
+    gpu = torch.device("cuda", 0)
+
+    class OnGpu(torch.Tensor):
+        is_cuda, device, threads = True, gpu, set[int]()
+
+        @classmethod
+        def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            cls.threads.add(threading.get_ident())
+            return super().__torch_function__(function, types, args, kwargs)
+
+        def __dlpack_device__(self) -> tuple[int, int]:
+            return 2, 0
+
+        def numpy(self, *_: Any, **__: Any) -> NoReturn:
+            raise TypeError("can't convert cuda:0 device type tensor to numpy")
+
+        __array__ = __dlpack__ = numpy
+
+        def cpu(self) -> Any:
+            return self.as_subclass(torch.Tensor)
+
+    class Allocating(TorchFunctionMode):
+        def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if (kwargs or {}).get("device") == gpu:
+                return function(*args, **kwargs | {"device": "cpu"}).as_subclass(OnGpu)
+            return function(*args, **kwargs or {})
+
+    OnGpu.of = lambda array: torch.from_numpy(array).as_subclass(OnGpu)
+    with Allocating():
+        yield OnGpu
+
+
+def test_tensors_are_computed_in_the_stream_of_the_calling_thread(on_gpu: Any) -> None:
+    x = on_gpu.of(X)
+    out, lse = cqs.attention(x, x, x, workers=3, return_lse=True)
+    gradients = cqs.attention_backward(x, x, x, x, out, lse, workers=3)
+    weights = cqs.attention_map(x, x, rows=3, columns=3, workers=3)
+    assert on_gpu.threads == {threading.get_ident()}
+    assert_exact(out, x, x, x, lse=lse)
+    assert_exact_gradients(gradients, x, x, x, x)
+    np.testing.assert_allclose(weights.cpu(), cqs.attention_map(X, X, rows=3, columns=3), rtol=1e-5)
+    with ThreadPoolExecutor(1) as pool, pytest.raises(OptionError, match="not be an executor for arrays on a GPU"):
+        cqs.attention(x, x, x, engine=pool)
+
+
+def test_functions_may_answer_with_tensors_on_the_gpu(on_gpu: Any) -> None:
+    x, documents = on_gpu.of(X), np.arange(600) // 250
+    there = on_gpu.of(documents)
+    out = cqs.attention(
+        x, x, x, mask=Predicate(lambda b, h, i, j: there[i] == there[j]), score_mod=lambda s, b, h, i, j: 2 * s
+    )
+    assert_exact(out.cpu().numpy(), X, X, X, mask=documents[:, None] == documents, scale=2 * 8**-0.5)
