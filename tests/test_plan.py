@@ -97,7 +97,7 @@ def test_text_that_is_no_plan_is_refused(text: str) -> None:
         *(("setting", name, "x") for name in ("keeps_lse", "output_dtype", "chunk", "memory")),
         ("grain", "block_bytes", None),
         ("problem", "scale", "1"),
-        ("problem", "mask", Causal([1, 2, 3]).to_dict()),
+        ("problem", "mask", Causal([1] * 5).to_dict()),
     ],
     ids=str,
 )
