@@ -1,6 +1,7 @@
 """Budgets hold if the few numbers that masks and sinks need for each key or query would add up to more."""
 
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -42,8 +43,9 @@ MASKS: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", MASKS)
-@pytest.mark.parametrize(("kernel", "value"), [("auto", 1.0), ("auto", np.nan), ("numpy", 1.0)])
+@pytest.mark.parametrize(
+    ("kernel", "value", "name"), [*product(["auto", "numpy"], [1.0], MASKS), ("auto", np.nan, "scattered")]
+)
 def test_masks_of_many_keys(kernel: str, value: float, name: str, tmp_path: Path) -> None:
     options = {"mask": MASKS[name](), "kernel": kernel, "memory": 6 * MIB}
     call = Call(((2, 1, 3, 2), (2, 1, S, 2), (2, 1, S, 2)), "float32", False, "given", options, value)

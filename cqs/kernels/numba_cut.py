@@ -5,7 +5,7 @@ Calls of the same shape under a simple mask share one cached cut, such as those 
 runs again.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import prod
@@ -20,7 +20,7 @@ from cqs.kernels.numba_tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, NumbaBlock, numba_block
+from cqs.schedule.scratch import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, PANEL, NumbaBlock, numba_block
 from cqs.types import Integers
 
 __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]
@@ -28,6 +28,7 @@ __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]
 _WEIGHING = 50  # cost of turning a product into a weight, in multiplications
 _MOST_KEYS = 1 << 22  # keys of a piece, which are counted in float32
 _TABLES_A_THREAD = 8  # approximate number of tables per thread, for masks that are evaluated pair by pair
+_MANY_HEADS = 3  # sets of heads that are computed together, from which it pays to share their tables
 _SMALL_ROWS = 16  # rows of strips that may share a block: at most a full vector
 _SMALL_SPLIT_ROWS = 160  # the same with AMX, where each block has to split its keys again
 _SIMPLE = (NoMask, Causal, SlidingWindow, KeyLengths)  # masks that need little analysis
@@ -149,11 +150,19 @@ class CallCut:
             yield from self._made_of_masks()
             return
         for blocks in self._together(n_threads):
-            for table in self.tables.of(blocks):
-                if isinstance(table, range):
-                    yield from (Alone(self.heads[n : n + 1], table) for n in range(len(self.heads)))
-                else:
-                    yield from rounds_of(self.heads, table)
+            yield from self._of_blocks(blocks)
+
+    def _of_blocks(self, blocks: Sequence[range], share: float = 1.0) -> Iterator[Round | Alone]:
+        """Yield the rounds of some blocks, each of which is this share of one of `blocks`."""
+        for table in self.tables.of(blocks):
+            if not isinstance(table, range):
+                yield from rounds_of(self.heads, table, share)
+            elif len(table) > PANEL and len(self.heads) >= _MANY_HEADS and self.tables.takes_all_keys:
+                # each head would make all tables again; those of fewer rows may be small enough to be shared
+                panels = [table[n : n + PANEL] for n in range(0, len(table), PANEL)]
+                yield from self._of_blocks(panels, 1 / len(panels))
+            else:
+                yield from (Alone(self.heads[n : n + 1], table, share) for n in range(len(self.heads)))
 
     def _together(self, n_threads: int) -> list[list[range]]:
         """Return the blocks of each table; fewer if the mask is slow, so that other threads can start early."""

@@ -25,12 +25,15 @@ class Round:
         Heads that are computed together, see `heads_together`, and the index of a block in the table.
     table : Tables
         The keys that the blocks see.
+    share : float
+        Part of one of the call's blocks that an item stands for, in reports of progress.
     turn : int64, `(1,)`
         Index of the next item to take; n or more when all are taken.
     """
 
     items: Integers
     table: Tables
+    share: float = 1.0
     turn: Integers = field(default_factory=lambda: np.zeros(1, np.int64))
 
     @property
@@ -41,18 +44,19 @@ class Round:
 
     def again(self) -> Self:
         """Return the same round with no item taken."""
-        return type(self)(self.items, self.table)
+        return type(self)(self.items, self.table, self.share)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Alone:
     """A block that sees too much for one table, for heads `(1, 4)` that are computed together.
 
-    A single thread computes it.
+    A single thread computes it. See `Round` for `share`.
     """
 
     heads: Integers
     rows: range
+    share: float = 1.0
 
     @property
     def n_bytes(self) -> int:
@@ -71,14 +75,16 @@ class Rounds:
         self._rounds = rounds
         self._lock = threading.Lock()
         self._current: Round | None = None
-        self._n_before = 0
+        self._n_before = 0.0
         self.is_closed = False
 
     @property
-    def n_taken(self) -> int:
-        """Number of items that threads have taken."""
+    def n_taken(self) -> float:
+        """Number of items that threads have taken, each counted with its `share`."""
         current = self._current
-        return self._n_before + (0 if current is None else min(int(current.turn[0]), len(current.items)))
+        if current is None:
+            return self._n_before
+        return self._n_before + current.share * min(int(current.turn[0]), len(current.items))
 
     def after(self, last: Round | Alone | None) -> Round | Alone | None:
         """Return what a thread does next, when nothing is left of `last`; None if everything is done."""
@@ -91,7 +97,7 @@ class Rounds:
             if isinstance(next_round, Round):
                 self._current = next_round
             elif next_round is not None:
-                self._n_before += 1
+                self._n_before += next_round.share
             return next_round
 
     def close(self) -> None:
@@ -116,7 +122,7 @@ def round_of_masks(heads: Integers, table: Tables) -> Round:
     return Round(items.reshape(-1, 5)[order], table)
 
 
-def rounds_of(heads: Integers, table: Tables) -> Iterator[Round]:
+def rounds_of(heads: Integers, table: Tables, share: float = 1.0) -> Iterator[Round]:
     """Cut the items of a table into rounds. An item is one block for one row of `heads`, `(n, 4)`.
 
     For each head, the blocks with the most work come first, so that threads finish at about the same time.
@@ -127,7 +133,7 @@ def rounds_of(heads: Integers, table: Tables) -> Iterator[Round]:
         round_heads = heads[first : first + most]
         items = np.empty((len(round_heads), len(blocks), 5), np.int64)
         items[:, :, :4], items[:, :, 4] = round_heads[:, None], blocks
-        yield Round(items.reshape(-1, 5), table)
+        yield Round(items.reshape(-1, 5), table, share)
 
 
 def _work(table: Tables) -> Integers:

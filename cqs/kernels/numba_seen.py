@@ -1,8 +1,8 @@
 """Finding out which keys the rows of each block see, for the tables of the compiled kernel."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -16,12 +16,13 @@ from cqs.kernels.numba_whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
-from cqs.schedule.scratch import TILE_KEYS
+from cqs.schedule.scratch import TILE_KEYS, pairs_at_once
 from cqs.types import Booleans, Integers
 
 __all__ = ["BlockTables"]
 
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
+_MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none
 
 
 class _Piece(NamedTuple):
@@ -38,7 +39,7 @@ class _Piece(NamedTuple):
     bounds : int64, `(2, rows)`, or None
         Keys that each row sees, if BOUNDED; see `Tables`.
     flags : bool, `(columns, rows)`, or None
-        Which keys are hidden from which rows, if FLAGGED and known already.
+        Which keys are hidden from which rows, if FLAGGED.
     n_bytes : int
         Size of the data about single rows.
     """
@@ -50,6 +51,10 @@ class _Piece(NamedTuple):
     bounds: Integers | None = None
     flags: Booleans | None = None
     n_bytes: int = 0
+
+    def part(self, start: int, stop: int) -> "_Piece":
+        """Return some keys of a piece that has no data about single rows."""
+        return self._replace(first=self.first + start, columns=self.columns[start:stop])
 
 
 @dataclass(frozen=True)
@@ -170,25 +175,25 @@ class BlockTables:
 
     def _pieces(self, rows: range) -> Iterator[_Piece]:
         if not self.region.mask.has_edges and self.region.hides_from(rows):
-            yield from self._joined(self._evaluated(rows))
+            reached = columns_seen(self.region, rows, may_evaluate=False)
+            yield from self._joined(self._evaluated(rows, (x for columns in reached for x in self._in_chunks(columns))))
             return
         is_all_seen = self.region.is_all_seen(rows)
         for columns in columns_seen(self.region, rows):
             for cut in (columns[n : n + self.most_keys] for n in range(0, len(columns), self.most_keys)):
                 yield from self._in_chunks(cut) if is_all_seen else self._seen_in_part(rows, cut)
 
-    def _evaluated(self, rows: range) -> Iterator[_Piece]:
-        """Yield the pieces of columns that any of the rows sees, and evaluate each pair of row and column once."""
-        width = max(min(MOST_PAIRS, self.most_bytes) // len(rows), 1)
+    def _evaluated(self, rows: range, wholes: Iterable[_Piece]) -> Iterator[_Piece]:
+        """Yield the parts of some pieces that any of the rows sees, and evaluate each pair of row and column once."""
+        most_pairs = self._pairs_at_once(rows) if self.region.mask.has_edges else MOST_PAIRS
+        width = max(min(most_pairs, self.most_bytes) // len(rows), 1)
         width = width // TILE_KEYS * TILE_KEYS or width
-        reached = columns_seen(self.region, rows, may_evaluate=False)
-        for whole in (part for columns in reached for part in self._in_chunks(columns)):
+        for whole in wholes:
             for n in range(0, len(whole.columns), width):
-                columns = whole.columns[n : n + width]
-                seen = self.region.evaluated(rows, columns)
+                piece = whole.part(n, n + width)
+                seen = self.region.evaluated(rows, piece.columns)
                 if not seen.any():
                     continue
-                piece = whole._replace(first=whole.first + n, columns=columns)
                 if seen.all():
                     yield piece
                 elif (bounds := _bounds_of(seen)) is not None:
@@ -196,6 +201,10 @@ class BlockTables:
                 else:
                     hidden = np.logical_not(seen.T, order="C")
                     yield piece._replace(kind=FLAGGED, flags=hidden, n_bytes=hidden.size)
+
+    def _pairs_at_once(self, rows: range) -> int:
+        """Return for how many pairs a mask with edges is evaluated at a time: for few rows as many as for a block."""
+        return max(pairs_at_once(len(rows)), min(pairs_at_once(self.region.n_rows), self.most_bytes // 4))
 
     def _joined(self, pieces: Iterator[_Piece]) -> Iterator[_Piece]:
         """Join pieces that all rows see, and that follow each other."""
@@ -229,7 +238,7 @@ class BlockTables:
                 continue
             bounds = self.region.bounds(rows, [piece.columns])
             if bounds is None:
-                yield from self._flagged(rows, piece)
+                yield from self._joined(self._halved(rows, piece))
                 continue
             first, last = bounds
             if first.any() or last.min() < len(piece.columns):
@@ -237,14 +246,16 @@ class BlockTables:
             if last.any():
                 yield piece
 
-    def _flagged(self, rows: range, piece: _Piece) -> Iterator[_Piece]:
-        """Split a piece into the columns that need flags for each row, and the columns before and after them."""
-        hidden, most = self.region.hidden_columns(rows, [piece.columns]), max(self.most_bytes // len(rows), 1)
-        cuts = sorted({0, hidden.start, *hidden[most::most], hidden.stop, len(piece.columns)})
-        for start, stop in pairwise(cuts):
-            part = piece._replace(first=piece.first + start, columns=piece.columns[start:stop])
-            is_flagged = hidden.start <= start < hidden.stop
-            yield part._replace(kind=FLAGGED, n_bytes=len(rows) * (stop - start)) if is_flagged else part
+    def _halved(self, rows: range, piece: _Piece) -> Iterator[_Piece]:
+        """Yield the parts of a piece in which rows see keys that are not contiguous. Only mixed parts are evaluated."""
+        if len(piece.columns) * len(rows) <= _MOST_UNSPLIT * self._pairs_at_once(rows):
+            yield from self._evaluated(rows, [piece])
+            return
+        middle = len(piece.columns) // (2 * TILE_KEYS) * TILE_KEYS
+        for half in (piece.part(0, middle), piece.part(middle, len(piece.columns))):
+            coverage = self.region.coverage(rows, half.columns)
+            if coverage is not Coverage.EMPTY:
+                yield from [half] if coverage is Coverage.FULL else self._halved(rows, half)
 
     def _table(self, steps: Sequence[tuple[range, list[_Piece]]], begins: bool = True, ends: bool = True) -> Tables:
         """Write what blocks of rows see into a table."""
@@ -261,9 +272,8 @@ class BlockTables:
                 if piece.bounds is not None:
                     bounds.append(piece.bounds.reshape(-1))
                     n_bounds += piece.bounds.size
-                if piece.kind == FLAGGED:
-                    flags = self._hidden(rows, piece.columns) if piece.flags is None else piece.flags
-                    hidden.append(flags.reshape(-1))
+                if piece.flags is not None:
+                    hidden.append(piece.flags.reshape(-1))
                     n_flags += hidden[-1].size
         return Tables(
             np.array(blocks, np.int64),
@@ -277,13 +287,6 @@ class BlockTables:
     def _token(self, piece: _Piece) -> int:
         """Return the token number of a piece's first key, or 0 if scores are not changed."""
         return 0 if self.region.scores is None else next(self.region.key_runs(piece.columns))[1].start
-
-    def _hidden(self, rows: range, columns: range) -> Booleans:
-        """Return which rows each column is hidden from, `(columns, rows)`."""
-        flags = np.zeros((len(columns), len(rows)), bool)
-        for (_, some_rows, some_columns), hidden in self.region.hidden(rows, [columns]):
-            flags[some_columns, some_rows] = hidden if hidden is True else hidden.T
-        return flags
 
 
 def _bounds_of(seen: Booleans) -> Integers | None:

@@ -19,7 +19,7 @@ from cqs.caching import BoundedCache, lazy_property
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.runs import merged
 from cqs.schedule import Bundle
-from cqs.schedule.scratch import FEW_PAIRS
+from cqs.schedule.scratch import pairs_at_once
 from cqs.scores import Scores
 from cqs.types import Array, Booleans, Integers, Namespace
 
@@ -29,7 +29,6 @@ Window = tuple[EllipsisType, slice, slice]
 Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
 HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
 
-_FINEST = 128  # columns; larger partly visible rectangles are halved before the mask is evaluated
 _MOST_GAP = 64  # columns; computing so few in vain takes less time than another matrix product
 _MOST_KEPT = 512  # hidden rectangles that are cached
 
@@ -190,14 +189,6 @@ class Region:
         for window, part in self._hidden_parts(rows, tuple(pieces)):
             yield window, True if part is None else ~self.mask.block(*part)
 
-    def hidden_columns(self, rows: range, pieces: Sequence[range]) -> range:
-        """Return the smallest range of a block's columns that contains every rectangle of `hidden`.
-
-        Cheaper than `hidden`, because it does not compute which pairs of a rectangle are hidden.
-        """
-        columns = [window[2] for window, _ in self._hidden_parts(rows, tuple(pieces))]
-        return range(min((c.start for c in columns), default=0), max((c.stop for c in columns), default=0))
-
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Apply soft cap, bias and `score_mod` to the scaled scores of a block, in place. Any library."""
         if self.scores is not None:
@@ -332,7 +323,7 @@ class Region:
         coverage = self.mask.classify(queries, keys)
         if coverage is Coverage.EMPTY:
             yield _window(corner, queries, keys), None
-        elif coverage is Coverage.PARTIAL and len(keys) > max(_FINEST, FEW_PAIRS // len(queries)):
+        elif coverage is Coverage.PARTIAL and len(keys) * len(queries) > pairs_at_once(len(queries)):
             middle = len(keys) // 2
             yield from self._masked(corner, queries, keys[:middle])
             yield from self._masked((corner[0], corner[1] + middle), queries, keys[middle:])

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
+from operator import and_, or_
 from typing import Any
 
 import numpy as np
@@ -21,6 +22,7 @@ __all__ = ["And", "Not", "Or"]
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
 _MOST_GAP = 64  # keys; evaluating so few in vain takes less time than another call
+_FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,23 +105,28 @@ class _Pair(Mask):
                 open_parts.append(mask)
         if len(open_parts) < 2:
             return Coverage.PARTIAL if open_parts else coverage
-        return type(self)(reduce(type(self), open_parts[:-1]), open_parts[-1])._compared(rows, cols)
+        return type(self)(reduce(type(self), open_parts[:-1]), open_parts[-1])._compared(rows, cols, decisive)
 
-    def _decided(self, rows: range, cols: range, decisive: Coverage) -> Booleans | None:
-        """Return the `block` if a mask with edges is the same for all of its pairs, otherwise None.
+    def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
+        """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
+        open_parts, is_slow = [], len(rows) * len(cols) > _FEW_PAIRS or not self.has_edges
+        for mask in self.parts():
+            coverage = mask.classify(rows, cols) if is_slow and mask.has_edges else Coverage.PARTIAL
+            if coverage is decisive:
+                return np.full((len(rows), len(cols)), decisive is Coverage.FULL)
+            if coverage is Coverage.PARTIAL:
+                open_parts.append(mask)
+        if not open_parts:
+            return np.full((len(rows), len(cols)), decisive is Coverage.EMPTY)
+        return reduce(or_ if decisive is Coverage.FULL else and_, (mask.block(rows, cols) for mask in open_parts))
 
-        Then it settles the result, or the other mask does.
-        """
-        first, second = self._quick_first
-        coverage = first.classify(rows, cols) if first.has_edges and not second.has_edges else Coverage.PARTIAL
-        if coverage is decisive:
-            return np.full((len(rows), len(cols)), decisive is Coverage.FULL)
-        return None if coverage is Coverage.PARTIAL else second.block(rows, cols)
-
-    def _compared(self, rows: range, cols: range) -> Coverage:
-        """Classify by the pairs of some rows after the other, until two of them differ."""
+    def _compared(self, rows: range, cols: range, decisive: Coverage) -> Coverage:
+        """Classify a rectangle that all parts show partly: by a few pairs, then by some rows after the other."""
         if not self.has_edges or not self.is_shared:
             return Mask.classify(self, rows, cols)
+        corners = self.visible(np.array([[rows[0]], [rows[-1]]]), np.array([cols[0], cols[len(cols) // 2], cols[-1]]))
+        if (corners == (decisive is Coverage.EMPTY)).any():  # the parts have shown a pair of the other kind
+            return Coverage.PARTIAL
         n_seen = n_asked = 0
         for starts, stops, is_seen in self.segments(rows, cols):
             n_seen, n_asked = n_seen + int((stops - starts)[is_seen].sum()), n_asked + len(starts) * len(cols)
@@ -154,8 +161,7 @@ class And(_Pair):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle, from the blocks of both masks."""
-        decided = self._decided(rows, cols, decisive=Coverage.EMPTY)
-        return self.left.block(rows, cols) & self.right.block(rows, cols) if decided is None else decided
+        return self._joined(rows, cols, decisive=Coverage.EMPTY)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Classify by both masks, and compare pairs only if that is not conclusive. O(1), or O(rows) for comparing."""
@@ -217,8 +223,7 @@ class Or(_Pair):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle, from the blocks of both masks."""
-        decided = self._decided(rows, cols, decisive=Coverage.FULL)
-        return self.left.block(rows, cols) | self.right.block(rows, cols) if decided is None else decided
+        return self._joined(rows, cols, decisive=Coverage.FULL)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Classify by both masks, and compare pairs only if that is not conclusive. O(1), or O(rows) for comparing."""

@@ -12,7 +12,6 @@ from cqs.schedule.task import largest_cut
 __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_SHARES",
-    "FEW_PAIRS",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
     "LEAST_UNITS",
@@ -36,6 +35,7 @@ __all__ = [
     "numba_block",
     "numpy_rows",
     "numpy_unit",
+    "pairs_at_once",
     "scratch_bytes",
 ]
 
@@ -55,14 +55,14 @@ LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
 _MANY_HEADS = 4  # key heads
-_TABLE_COPIES = 3  # copies of a table about rows, while it is made and passed on; one more if it is evaluated
+_TABLE_COPIES = 4  # copies of a table about rows, while it is made and passed on
 _HEAD_BYTES, _PLACE_BYTES, _ITEM_BYTES = 100, 100, 128  # bytes per entry of the compiled kernel's tables
 _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies exist while the table is made
 _UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES = 400  # for an edge of a mask: segments, runs of keys and their pieces in tables
-_MASK_COLUMNS, FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
+_MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 MERGE_BLOCK = 1 << 18  # elements that a CPU merges at a time; they fit in a core's cache
@@ -297,16 +297,21 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     tables += _TOKEN_BYTES * call.n_queries * differ + 2 * call.n_keys * call.is_evaluated
     if call.is_masked or call.is_bundled:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
-        tables += (_TABLE_COPIES + call.is_evaluated) * _table_bytes(call, block_bytes) + mask_bytes(call, rows)
+        tables += _TABLE_COPIES * _table_bytes(call, block_bytes) + mask_bytes(call, rows)
         tables += _UNIT_BYTES * (-(-call.n_queries // call.query_step) if call.query_step else 0)
     return tables + max(room, _numpy(call, careful_bytes(block_bytes), changes_scores))
+
+
+def pairs_at_once(n_rows: int) -> int:
+    """Return the most pairs of a block of rows for which a mask with edges is evaluated at a time."""
+    return max(n_rows * _MASK_COLUMNS, _FEW_PAIRS)
 
 
 def mask_bytes(call: CallShape, rows: int) -> int:
     """Bound the memory for evaluating a mask on a block of rows."""
     if not call.is_masked:
         return 0
-    pairs = min(max(rows * _MASK_COLUMNS, FEW_PAIRS), rows * call.n_keys)
+    pairs = min(pairs_at_once(rows), rows * call.n_keys)
     if call.is_evaluated:
         pairs = max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS))
     return PAIR_BYTES * pairs + _EDGE_BYTES * call.n_edges
