@@ -1,6 +1,7 @@
 """Soft caps and biases in the compiled kernel, with biases of any dtype and layout, for any strips."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import ml_dtypes
 import numpy as np
@@ -12,7 +13,10 @@ from kernel_calls import arrays_of, strips
 import cqs
 from cqs.kernels import KERNELS, KeyChunk, Region, numba
 from cqs.kernels.numba import attend
-from cqs.scores import ALiBi, Scores
+from cqs.kernels.numba_tables import heads_together
+from cqs.masks import Causal
+from cqs.scores import ALiBi, Relative, Scores
+from cqs.testing import assert_exact
 
 
 def biases(region: Region, rng: np.random.Generator) -> st.SearchStrategy[np.ndarray | ALiBi | None]:
@@ -91,3 +95,26 @@ def test_special_numbers_of_a_bias_go_where_they_go_in_the_numpy_kernel(special:
     for one, other in zip(found, expected, strict=True):
         np.testing.assert_allclose(one, other, rtol=2e-5, atol=1e-5)
         assert np.isfinite(one[:, :200]).all()
+
+
+@pytest.mark.parametrize("name", ["ALiBi", "keys", "pairs", "table"])
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize(("H", "G", "T"), [(8, 2, 1), (6, 2, 5), (40, 1, 3), (9, 1, 16)])
+def test_few_queries_that_share_keys_have_the_biases_of_their_heads(
+    H: int, G: int, T: int, dtype: str, name: str
+) -> None:
+    rng, S = np.random.default_rng(0), 210
+    q, k, v = (rng.standard_normal((2, *shape, 16)).astype(dtype) for shape in ((H, T), (G, S), (G, S)))
+    bias = {
+        "ALiBi": ALiBi(np.arange(H) % 4 / 64, [S - T, 50]),  # the first head has no slope
+        "keys": rng.standard_normal((H, 1, S)).astype(np.float16)[::-1],
+        "pairs": rng.standard_normal((T, S, H, 2)).transpose(3, 2, 0, 1),
+        "table": Relative(rng.standard_normal((2, H, T + S - 1))),
+    }[name]
+    options = {"bias": bias, "mask": Causal([S - T, 50]), "kernel": "numba", "workers": 1}
+    with patch("cqs.kernels.numba_cut.heads_together", side_effect=heads_together) as grouped:
+        out = cqs.attention(q, k, v, **options)
+    assert grouped.call_args.args[1] > 1
+    assert_exact(out, q, k, v, bias=bias, mask=options["mask"])
+    v[0, 0, 3, 0] = np.nan  # so that NumPy computes these heads again
+    np.testing.assert_allclose(cqs.attention(q, k, v, **options)[..., 1:], out[..., 1:], atol=1e-5)

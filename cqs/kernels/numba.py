@@ -332,8 +332,9 @@ class _Call:
         out = self.result.out[(*batch, slice(head, head + n_heads), slice(rows.start, rows.stop))]
         if not out.any() and not any(chunk.v[(*batch, kv_head)].any() for chunk in self.chunks):
             return  # means of zeros are exactly zero
-        plain, first = self._plain_of(entry, head), head - kv_head * self.cut.shape.shared
-        for cut in even_cuts(len(rows), plain.largest.rows):
-            for r in range(first, first + n_heads):
+        first = head - kv_head * self.cut.shape.shared
+        for r in range(n_heads):
+            plain = self._plain_of(entry, head + r)
+            for cut in even_cuts(len(rows), plain.largest.rows):
                 blocks = [rows[cut.start : cut.stop]]
-                plain.run(Unit(batch, slice(kv_head, kv_head + 1), slice(r, r + 1), blocks), work)
+                plain.run(Unit(batch, slice(kv_head, kv_head + 1), slice(first + r, first + r + 1), blocks), work)

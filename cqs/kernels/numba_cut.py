@@ -83,7 +83,10 @@ class CallCut:
     @lazy_property
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(n, 4)`; see `heads_together`."""
-        most = self.block.lanes // max(map(len, self.blocks)) if self.variation.are_alike else 1
+        n_rows, variation = max(map(len, self.blocks)), self.variation
+        # with biases of their own, only few rows gain: they read their keys once
+        may_share = variation.are_alike or (variation.are_masks_alike and n_rows <= _SMALL_ROWS)
+        most = self.block.lanes // n_rows if may_share else 1
         return heads_together(self.shape, most).reshape(-1, 4)
 
     @lazy_property

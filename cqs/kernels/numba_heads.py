@@ -94,8 +94,13 @@ class Variation:
 
     @property
     def are_alike(self) -> bool:
-        """Whether the heads of a batch entry have the same mask and scores, so that they may share a block."""
+        """Whether the heads of a batch entry have the same mask and scores."""
         return not self.entries or prod(self.region.lead[-1:]) == 1
+
+    @property
+    def are_masks_alike(self) -> bool:
+        """Whether the heads of a batch entry differ at most in their biases."""
+        return not self.entries or prod(self.region.mask.lead[-1:]) == 1
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""

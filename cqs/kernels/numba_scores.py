@@ -37,6 +37,8 @@ class Change(NamedTuple):
     state: int = 0  # of a random mask; see `RandomPairs.states`
     first_hash: int = 0  # the range of hashes that it hides, which is empty without one
     end_hash: int = 0
+    bias_head: int = 0  # stride between heads that are computed together, in bytes; 0 if they share a bias
+    slopes: int = 0  # address of their ALiBi slopes; 0 if all have `slope`
 
 
 class Changes(NamedTuple):
@@ -49,7 +51,7 @@ class Changes(NamedTuple):
     of_heads : int64, `(heads, 3)`
         `Change.bias`, `Change.state` and `Change.offset` of the heads of all batch entries. Empty if they are the same.
     slopes : array, `(heads,)`
-        `Change.slope` of these heads.
+        `Change.slope` of these heads. Empty without ALiBi.
     tokens : int64, `(T,)`
         Token numbers of the rows. Empty if scores are not changed.
     """
@@ -114,7 +116,7 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
     first = first._replace(state=int(states[0]), first_hash=hashes.start, end_hash=hashes.stop)
     if heads is None:
         return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)
-    of_heads, slopes = np.empty((len(heads), 3), np.int64), np.full(len(heads), first.slope)
+    of_heads, slopes = np.empty((len(heads), 3), np.int64), np.empty(0, factor.dtype)
     of_heads[:, 0], of_heads[:, 1], of_heads[:, 2] = first.bias, states, first.offset
     if isinstance(scores.bias, ALiBi):
         slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
@@ -122,7 +124,9 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
             of_entries = np.broadcast_to(scores.bias.offset, scores.heads[:-1])
             of_heads[:, 2] = of_entries[tuple(heads[:, :-1].T)]
     elif scores.bias is not None:
-        of_heads[:, 0] += offsets_of(numbers_of(scores.bias), len(scores.lead), heads - heads[0])
+        bias, n_axes = numbers_of(scores.bias), len(scores.lead)
+        of_heads[:, 0] += offsets_of(bias, n_axes, heads - heads[0])
+        first = first._replace(bias_head=bias.strides[n_axes - 1] if prod(scores.lead[-1:]) > 1 else 0)
     return Changes(tuple(first), of_heads, slopes, region.query_tokens)
 
 

@@ -142,7 +142,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     # the remaining changes, for scores that are already scaled and capped
     rest_of_change = Change(
         True, _ONE if is_bent else change.factor, _ZERO, change.slope, change.offset, change.bias, change.bias_row,
-        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash,
+        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0,
     )  # fmt: skip
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
     for first in range(keys.first, end, TILE_KEYS):

@@ -9,7 +9,7 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, REAL, as_real
-from .reading import ROW, TOKEN_BYTES, copy_row, padded, read, write
+from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, transpose, where_less
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_scores"]
@@ -19,19 +19,21 @@ _KEYS_BYTES = TILE_KEYS * ITEM
 CHANGE_ITEMS = PANEL * (1 + TILE_KEYS) + LANES * LANES  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 8)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 10)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
 
 
 @inlined
 def change_of_head(change, of_heads, slopes, head):
-    """Return the `Change` of one head; see `cqs.kernels.numba_scores.Changes`."""
+    """Return the `Change` of the first head of an item; see `cqs.kernels.numba_scores.Changes`."""
     if len(of_heads) == 0:
         return change
+    slope, of_slopes = (slopes[head], address_of(slopes) + head * ITEM) if len(slopes) > 0 else (_ZERO, 0)
     return Change(
-        change.is_made, change.factor, change.cap, slopes[head], of_heads[head, 2], of_heads[head, 0],
+        change.is_made, change.factor, change.cap, slope, of_heads[head, 2], of_heads[head, 0],
         change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
+        change.bias_head, of_slopes,
     )  # fmt: skip
 
 
@@ -48,12 +50,12 @@ def _scale(tile, n_keys, n_vectors, factor, cap):
             store(score, place)
 
 
-@compiled(void(int64, int64, int64, REAL, int64))
-def _subtract_distances(tile, n_keys, n_vectors, slope, distances):
-    """Subtract slope times distance for each lane and key. `distances` holds the distances from the first key."""
-    zero, times = spread(_ZERO), spread(slope)
+@compiled(void(int64, int64, int64, int64, int64))
+def _subtract_distances(tile, n_keys, n_vectors, slopes, distances):
+    """Subtract slope times distance for each lane and key, given each lane's slope and distance from the first key."""
+    zero = spread(_ZERO)
     for n in range(n_vectors):
-        from_first = load(distances + n * VECTOR_BYTES)
+        times, from_first = load(slopes + n * VECTOR_BYTES), load(distances + n * VECTOR_BYTES)
         for i in range(n_keys):
             place, distance = tile + i * ROW + n * VECTOR_BYTES, from_first - spread(as_real(i))
             distance = where_less(distance, zero, zero - distance, distance)
@@ -103,18 +105,21 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
     """
     n_vectors, rows = -(-n_lanes // LANES), room + PANEL * ITEM
     _scale(tile, n_keys, n_vectors, change.factor, change.cap)
-    row, has_rows = lane % n_rows, change.bias != 0 and change.bias_row != 0
-    for j in range(padded(n_lanes) if change.slope != _ZERO or has_rows else 0):
+    (head, row), last_head = divmod(lane, n_rows), (lane + n_lanes - 1) // n_rows
+    has_slopes = change.slope != _ZERO or (change.slopes != 0 and last_head > 0)
+    has_rows = change.bias != 0 and (change.bias_row != 0 or (change.bias_head != 0 and last_head > 0))
+    for j in range(padded(n_lanes) if has_slopes or has_rows else 0):
         token = read(tokens + row * TOKEN_BYTES, np.int64(0))
-        if change.slope != _ZERO:
+        if has_slopes:  # there is no other bias then, so `rows` is free
             write(as_real(token + change.offset - key_token), room + j * ITEM)
+            write(read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope, rows + j * ITEM)
         if has_rows:
-            place = change.bias + token * change.bias_row + key_token * change.bias_item
+            place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
             n_here = n_keys if j < n_lanes else 0
             copy_row(place, change.bias_item, change.bias_kind, n_here, _ONE, rows + j * _KEYS_BYTES, padded(n_keys))
-        row = row + 1 if row + 1 < n_rows else 0
-    if change.slope != _ZERO:
-        _subtract_distances(tile, n_keys, n_vectors, change.slope, room)
+        head, row = (head, row + 1) if row + 1 < n_rows else (min(head + 1, last_head), 0)
+    if has_slopes:
+        _subtract_distances(tile, n_keys, n_vectors, rows, room)
     if has_rows:
         _add_rows(tile, n_keys, n_vectors, rows, rows + PANEL * _KEYS_BYTES)
     elif change.bias != 0:  # the same for all queries, as for padding
