@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.masks import Blocks, KeyLengths, Predicate
+from cqs.masks import Blocks, Dense, KeyLengths, Predicate
 from cqs.masks.padding import padding_of
-from cqs.masks.runs import runs_around
+from cqs.masks.runs import merged, runs_around
 from cqs.testing import assert_exact
 
 S = 600_000
@@ -53,6 +53,12 @@ def test_masks_of_many_keys(kernel: str, value: float, name: str, tmp_path: Path
     assert peak <= plan.projected_bytes <= 6 * MIB
 
 
+def test_runs_of_keys_are_counted_for_many_queries(tmp_path: Path) -> None:
+    options = {"mask": KEYS[None] % 66 == 0, "kernel": "numpy", "memory": 9 * MIB}
+    plan, peak = measured(Call(((1, 16, 2), (1, S, 2), (1, S, 2)), "float32", False, "given", options), tmp_path)
+    assert peak <= plan.projected_bytes <= 9 * MIB
+
+
 @pytest.mark.parametrize("strategy", ["auto", "tiles"])
 def test_sinks_of_many_queries(strategy: str, tmp_path: Path) -> None:
     options = {"sink_logits": np.ones(1, np.float32), "memory": 12 * MIB, "strategy": strategy}
@@ -69,16 +75,18 @@ def test_keys_in_gaps_that_are_closed_stay_hidden(kernel: str) -> None:
     assert_exact(out, q, k[:, ::70], v[:, ::70], sink_logits=sinks)
 
 
-@given(seen=st.lists(st.booleans(), max_size=40), step=st.integers(1, 40), most=st.integers(1, 21))
-def test_runs_contain_all_keys_that_are_seen_and_no_others_if_they_are_few(
-    seen: list[bool], step: int, most: int
-) -> None:
+@given(seen=st.lists(st.booleans(), max_size=40), step=st.integers(1, 40), gap=st.integers(0, 4))
+def test_runs_are_exact_if_they_are_few_and_otherwise_have_no_small_gaps(seen: list[bool], step: int, gap: int) -> None:
     flags = np.array(seen, bool)
-    runs = runs_around(((7 + n, flags[n : n + step]) for n in range(0, len(seen), step)), most)
-    n_runs = np.count_nonzero(np.diff(flags, prepend=False, append=False)) // 2
-    keys, in_runs = set(7 + np.flatnonzero(flags)), [key for run in runs for key in run]
-    assert len(runs) == min(n_runs, most)
-    assert in_runs == sorted(keys) if n_runs <= most else keys < set(in_runs)
+    parts = [(7 + n, flags[n : n + step]) for n in range(0, len(seen), step)]
+    keys = [range(key, key + 1) for key in 7 + np.flatnonzero(flags)]
+    assert runs_around(parts, gap) == merged(keys)
+    assert runs_around(parts, gap, few=0) == merged(keys, gap)
+
+
+def test_keys_that_are_far_apart_are_reached_without_the_gaps() -> None:
+    mask = Dense(KEYS[None] % 128 < 4).bind((), 1, 64, S)
+    assert sum(map(len, mask.reach(range(64), range(S)))) == mask.count(range(1), range(S))
 
 
 def test_padding_is_recognised_by_all_of_its_keys() -> None:

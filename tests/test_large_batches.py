@@ -23,7 +23,7 @@ from systems import IS_WINDOWS  # which cannot remove the file of a memory map
 
 import cqs
 from cqs.errors import BudgetError
-from cqs.masks import Causal, Dense, KeyLengths, Random
+from cqs.masks import Causal, Dense, KeyLengths, Mask, Random
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan
 from cqs.schedule.budget import HeadChoice
@@ -140,6 +140,23 @@ def test_on_devices(machine: Machine, workers: int, name: str) -> None:
 def test_a_batch_that_does_not_fit_is_cut_into_few_tasks(batch: tuple[int, ...], tmp_path: Path) -> None:
     x = ShapeInput((*batch, 2, 16, 32), "float32")  # 78 MiB
     assert len(cqs.plan(x, x, x, out=tmp_path / "out.npy", memory="32 MiB")) < 300
+
+
+def test_planning_does_not_ask_every_entry_about_its_keys(tmp_path: Path) -> None:
+    x, mask = ShapeInput((3000, 8, 512, 64), "float32"), ~KeyLengths(np.arange(3000) % 200) & Causal()
+    with patch.object(KeyLengths, "at", autospec=True, side_effect=KeyLengths.at) as asked:
+        plan = cqs.plan(x, x, x, mask=mask, out=tmp_path / "out.npy", memory="32 MiB")
+    assert "blocks of batch entries" in str(plan)
+    assert asked.call_count < 5 * 3000
+
+
+@given(
+    lengths=st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), min_size=1, max_size=3),
+    ends=st.lists(st.integers(0, 9), min_size=4, max_size=4),
+)
+def test_padding_on_the_left_reaches_what_its_entries_reach(lengths: list[tuple[int, int]], ends: list[int]) -> None:
+    mask, rows, cols = ~KeyLengths(*zip(*lengths, strict=True)), range(*sorted(ends[:2])), range(*sorted(ends[2:]))
+    assert mask.reach(rows, cols) == Mask.reach(mask, rows, cols)
 
 
 @st.composite

@@ -30,16 +30,16 @@ class GradientResult:
     task : Task
         Task of the plan.
     queries : tuple of array
-        Gradients of the queries of each strip, `(*B, H, t, D)`, or `(h, t, D)` if the task has only h heads of one
-        batch entry.
+        Gradients of the queries of each strip, `(*B, H, t, D)`, or `(*h, t, D)` if the task has only a block of
+        heads of the shape h.
     keys : tuple of KeyChunk
-        Gradients of each group of keys and values, `(*B, G, s, D)` and `(*B, G, s, E)`, or with g in place of `*B, G`.
+        Gradients of each group of keys and values, `(*B, G, s, D)` and `(*B, G, s, E)`, or those of the block.
     events : tuple of Event
         Events of the task, if the worker records them.
     bias : tuple of array
-        Contribution of each bundle to the gradient of the bias, if that is requested: `(*B, H, t, s)` or `(h, t, s)`,
+        Contribution of each bundle to the gradient of the bias, if that is requested: `(*B, H, t, s)` or `(*h, t, s)`,
         with size 1 along the axes where the bias has size 1. For a `Relative` bias, one contribution of all bundles to
-        the whole table, `(*B, H, 1, T + S - 1)` or `(h, 1, T + S - 1)`.
+        the whole table, `(*B, H, 1, T + S - 1)` or `(*h, 1, T + S - 1)`.
     captured : tuple of array or None
         Contribution to the gradient of each tensor that a `score_mod` captures, None if it was not used.
     """

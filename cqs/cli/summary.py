@@ -47,7 +47,7 @@ class LoadSummary:
 def summarize(plan: Plan) -> LoadSummary:
     """Summarize the tasks of the first block of heads, or an evenly spaced sample of them if there are too many.
 
-    All blocks of heads are divided in the same way, and only the last may be smaller.
+    All blocks of heads are divided in the same way, and none is larger than the first.
     """
     n_tasks, W, p = len(plan), plan.workers, plan.problem
     a_task = W if plan.strategy in ("cqs", "ring") else 1  # tiles
@@ -113,7 +113,7 @@ def cut_of(plan: Plan) -> str:
         return "1 task, which computes everything"
     W, of_heads = plan.workers, ""
     if len(plan) > W:
-        of_heads = f" for each of {len(plan) // W:,} blocks of heads"
+        of_heads = f" for each of {len(plan) // W:,} blocks of {plan.grain.divides}"
     if plan.base is None:
         kind = {"tiles": "a grid of rectangles", "ring": "a ring of key groups", "tree": "a tree over key groups"}
         return f"{W:,} tasks{of_heads}, {kind[plan.strategy]}"

@@ -17,7 +17,7 @@ import numpy as np
 
 from cqs.caching import BoundedCache, lazy_property
 from cqs.masks import Coverage, Mask, NoMask
-from cqs.masks.runs import merged
+from cqs.masks.runs import MOST_GAP, merged
 from cqs.schedule import Bundle
 from cqs.schedule.scratch import pairs_at_once
 from cqs.scores import Scores
@@ -29,7 +29,6 @@ Window = tuple[EllipsisType, slice, slice]
 Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
 HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
 
-_MOST_GAP = 64  # columns; computing so few in vain takes less time than another matrix product
 _MOST_KEPT = 512  # hidden rectangles that are cached
 
 
@@ -164,7 +163,7 @@ class Region:
                 yield range(first, end)
             elif query_runs:
                 reach = self.mask.reach if may_evaluate else self.mask.may_reach
-                reached = merged([part for queries in query_runs for part in reach(queries, keys)], _MOST_GAP)
+                reached = merged([part for queries in query_runs for part in reach(queries, keys)], MOST_GAP)
                 yield from (range(first + part.start - keys.start, first + part.stop - keys.start) for part in reached)
 
     def hidden(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:

@@ -14,14 +14,13 @@ from cqs.masks.bands import Causal, PrefixLM, Sinks
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import KeyLengths
-from cqs.masks.runs import in_both, merged
+from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.types import Booleans, Integers
 
 __all__ = ["And", "Not", "Or"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
-_MOST_GAP = 64  # keys; evaluating so few in vain takes less time than another call
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
 
 
@@ -189,7 +188,7 @@ class And(_Pair):
         first, second = self._quick_first
         if first.has_edges and not second.has_edges:
             reached = first.reach(rows, cols)
-            joined = merged([*reached], _MOST_GAP)
+            joined = merged([*reached], MOST_GAP)
             return in_both(reached, [part for keys in joined for part in second.reach(rows, keys)])
         return in_both(self.left.reach(rows, cols), self.right.reach(rows, cols))
 
@@ -319,6 +318,13 @@ class Not(Mask):
         swapped = {Coverage.EMPTY: Coverage.FULL, Coverage.FULL: Coverage.EMPTY}
         coverage = self.mask.classify(rows, cols)
         return swapped.get(coverage, coverage)
+
+    def reach(self, rows: range, cols: range) -> tuple[range, ...]:
+        """Return the keys that may be seen; for padding on the left, of all batch entries at once."""
+        if not isinstance(self.mask, KeyLengths):
+            return Mask.reach(self, rows, cols)
+        part = cols[max(self.mask.seen_by_all(rows) - cols.start, 0) :]
+        return (part,) if rows and part else ()
 
     def count(self, rows: range, cols: range) -> int:
         """Return the area of the rectangle minus the pairs that are visible under the mask."""

@@ -12,7 +12,7 @@ from cqs.checks import broadcasts, whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
 from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
-from cqs.masks.runs import MOST_RUNS, runs_around
+from cqs.masks.runs import gap_to_close, runs_around
 from cqs.types import Booleans, Integers
 
 __all__ = ["Blocks"]
@@ -160,7 +160,7 @@ class Blocks(Mask):
         heads_and_rows, first = tuple(range(touched.ndim - 1)), cols.start // size
         parts = range(0, touched.shape[-1], MOST_PAIRS)
         seen = ((first + n, np.asarray(touched[..., n : n + MOST_PAIRS].any(axis=heads_and_rows))) for n in parts)
-        runs = runs_around(seen, max(self.n_edges, MOST_RUNS))
+        runs = runs_around(seen, gap_to_close(len(rows)) // size)
         return tuple(range(max(run.start * size, cols.start), min(run.stop * size, cols.stop)) for run in runs)
 
     def count(self, rows: range, cols: range) -> int:

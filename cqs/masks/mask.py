@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OptionError
-from cqs.masks.runs import merged, runs_around, union_of
+from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
 from cqs.types import Booleans, Integers
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class Mask(ABC):
         if not self.is_shared:
             return merged([part for mask in self._heads() for part in mask.reach(rows, cols)])
         if not self.has_edges:
-            return runs_around(self._columns_seen(rows, cols))
+            return runs_around(self._columns_seen(rows, cols), gap_to_close(len(rows)))
         for starts, stops, is_seen in self.segments(rows, cols):
             parts = merged([*parts, *union_of(starts[is_seen], stops[is_seen])])
         return parts

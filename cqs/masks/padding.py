@@ -117,6 +117,11 @@ class KeyLengths(Mask):
         part = cols[: max(longest - cols.start, 0)]
         return (part,) if rows and part else ()
 
+    def seen_by_all(self, rows: range) -> int:
+        """Return the number of keys that all of the queries see in every batch entry."""
+        n_queries, n_keys = self._seen
+        return int(np.where(n_queries >= rows.stop, n_keys, 0).min(initial=_UNLIMITED))
+
     @lazy_property
     def _seen(self) -> tuple[Integers, Integers]:
         """Number of queries that see keys, and number of keys that they see, for each batch entry."""

@@ -6,9 +6,11 @@ import numpy as np
 
 from cqs.types import Booleans, Integers
 
-__all__ = ["MOST_RUNS", "in_both", "merged", "runs_around", "union_of"]
+__all__ = ["MOST_GAP", "gap_to_close", "in_both", "merged", "runs_around", "union_of"]
 
-MOST_RUNS = 1024  # that are made of an array; each takes 100 bytes, and a kernel some time
+MOST_GAP = 64  # keys; to compute or evaluate so few in vain takes less time than another call
+_FEW_PAIRS = 1024  # the same in pairs, for few rows
+_FEW_RUNS = 1024  # that take too little memory to count
 _AT_ONCE = 1 << 13  # keys, in a few arrays of 64 KiB
 
 
@@ -48,20 +50,30 @@ def in_both(left: Sequence[range], right: Sequence[range]) -> tuple[range, ...]:
     return merged(common)
 
 
-def runs_around(parts: Iterable[tuple[int, Booleans]], most: int = MOST_RUNS) -> tuple[range, ...]:
-    """Return at most `most` runs that contain the keys which are seen. If there are more, the smallest gaps are closed.
+def gap_to_close(n_rows: int) -> int:
+    """Return the widest gap between many runs that takes less time to compute for some rows than to skip."""
+    return max(_FEW_PAIRS // max(n_rows, 1), MOST_GAP)
+
+
+def runs_around(parts: Iterable[tuple[int, Booleans]], most_gap: int, few: int = _FEW_RUNS) -> tuple[range, ...]:
+    """Return runs that contain the keys which are seen. Unless they are `few`, gaps up to `most_gap` are closed.
 
     `parts` are the number of a key and whether it and the next keys are seen, in increasing order.
 
-    >>> runs_around([(10, np.array([1, 0, 1, 1], bool)), (14, np.array([1, 0, 0, 1], bool))], most=2)
+    >>> runs_around([(10, np.array([1, 0, 1, 1], bool)), (14, np.array([1, 0, 0, 1], bool))], most_gap=1, few=2)
     (range(10, 15), range(17, 18))
     """
-    cuts = np.empty(0, np.int64)  # start and stop of each run
+    found, n_cuts = [np.empty(0, np.int64)], 0  # start and stop of each run
     for first, seen in ((first + n, x[n : n + _AT_ONCE]) for first, x in parts for n in range(0, len(x), _AT_ONCE)):
-        cuts = np.concatenate([cuts, np.flatnonzero(np.diff(seen, prepend=False, append=False)) + first])
+        cuts = np.flatnonzero(np.diff(seen, prepend=False, append=False)) + first
+        n_cuts += len(cuts)
         if len(cuts):
-            gaps = cuts[1:-1].reshape(-1, 2)
-            widths = gaps[:, 1] - gaps[:, 0]
-            widest = np.sort(np.argsort(-widths, kind="stable")[: most - 1])
-            cuts = np.concatenate([cuts[:1], gaps[widest[widths[widest] > 0]].ravel(), cuts[-1:]])
+            found.append(cuts if n_cuts <= 2 * few else _closed(cuts, most_gap))
+    cuts = _closed(np.concatenate(found), 0 if n_cuts <= 2 * few else most_gap)
     return tuple(map(range, cuts[::2].tolist(), cuts[1::2].tolist()))
+
+
+def _closed(cuts: Integers, most_gap: int) -> Integers:
+    """Return the starts and stops of runs without those around small gaps."""
+    gaps = cuts[1:-1].reshape(-1, 2)
+    return np.concatenate([cuts[:1], gaps[gaps[:, 1] - gaps[:, 0] > most_gap].ravel(), cuts[-1:]])

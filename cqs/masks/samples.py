@@ -1,6 +1,7 @@
 """Samples of what the functions in a mask answer, to notice if these change between two uses."""
 
 from hashlib import sha256
+from math import prod
 
 import numpy as np
 
@@ -14,8 +15,8 @@ _MOST_HEADS = 8
 
 def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
     """Return up to 8 indices into `(*B, H)`, evenly spaced."""
-    heads = list(np.ndindex(*shape))
-    return heads[:: -(-len(heads) // _MOST_HEADS) or 1]
+    numbers = range(0, prod(shape), -(-prod(shape) // _MOST_HEADS) or 1)
+    return [tuple(map(int, np.unravel_index(n, shape))) for n in numbers]
 
 
 def sample_of(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> str:

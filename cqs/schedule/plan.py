@@ -20,7 +20,7 @@ from cqs.schedule.memory import cached_tasks
 from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, head_block, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes, counted_sizes
-from cqs.schedule.task import PlannedRead, Task, reads
+from cqs.schedule.task import Bundle, PlannedRead, Task, reads
 from cqs.schedule.traffic import TaskReads, counted_reads, estimated_reads
 from cqs.units import format_bytes, format_count, plural, shortened
 
@@ -178,7 +178,7 @@ class Plan(Projection):
             of_first = f"reads {inputs}, returns {partials}, {format_count(self.load(first_task))} pairs a head"
         blocks = n_head_blocks(p, self.grain)
         mask = shortened(str(p.mask))
-        of_heads = f" for each of {blocks} blocks of heads" if blocks > 1 else ""
+        of_heads = f" for each of {blocks} blocks of {self.grain.divides}" if blocks > 1 else ""
         return "\n".join(
             [
                 f"Plan: {plural(self.workers, 'task')}{of_heads}, {self._cut()}",
@@ -219,10 +219,13 @@ class Plan(Projection):
         is_trimmed, most_rows = self.base is None, bundled_rows(problem, grain, self.setting)
 
         @lru_cache(maxsize=cached_tasks(W, self.setting))
+        def bundles(worker: int) -> tuple[Bundle, ...]:  # the same for every block of heads
+            return bundles_of(layout.strips(worker), problem.mask, is_trimmed=is_trimmed, most_rows=most_rows)
+
+        @lru_cache(maxsize=cached_tasks(W, self.setting))
         def task(i: int) -> Task:
             block, worker = divmod(i, W)
-            bundles = bundles_of(layout.strips(worker), problem.mask, is_trimmed=is_trimmed, most_rows=most_rows)
-            return Task(i, bundles, head_block(problem, grain, block))
+            return Task(i, bundles(worker), head_block(problem, grain, block))
 
         return task
 

@@ -4,6 +4,7 @@ from math import isqrt
 from typing import NamedTuple
 
 from cqs.masks.mask import MOST_PAIRS
+from cqs.masks.runs import gap_to_close
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
 from cqs.schedule.settings import BLOCK_BYTES
@@ -61,7 +62,7 @@ _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies ex
 _UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
-_EDGE_BYTES = 400  # for an edge of a mask: segments, runs of keys and their pieces in tables
+_EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
@@ -314,7 +315,9 @@ def mask_bytes(call: CallShape, rows: int) -> int:
     pairs = min(pairs_at_once(rows), rows * call.n_keys)
     if call.is_evaluated:
         pairs = max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS))
-    return PAIR_BYTES * pairs + _EDGE_BYTES * call.n_edges
+    n_runs = call.n_keys // gap_to_close(rows) if call.is_evaluated or call.n_edges else 0
+    n_runs = n_runs if call.is_evaluated else min(n_runs, rows * call.n_edges // 2)
+    return PAIR_BYTES * pairs + _EDGE_BYTES * call.n_edges + _RUN_BYTES * n_runs
 
 
 def _carefully(call: CallShape, n_keys: int, block: int) -> int:

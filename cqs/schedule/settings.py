@@ -55,6 +55,11 @@ class Grain:
         """Whether keys are read in parts while the queries stay, rather than kept until the task is done."""
         return self.keys is not None
 
+    @property
+    def divides(self) -> str:
+        """What the blocks of a plan are made of, in words."""
+        return "batch entries" if self.entries > 1 else "heads"
+
 
 @dataclass(frozen=True, slots=True)
 class Setting:

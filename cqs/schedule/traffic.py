@@ -1,10 +1,13 @@
 """The bytes that a plan moves, by destination, and the number of reads. Integers only."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import prod
 
+from cqs.masks import Mask
+from cqs.masks.runs import merged
+from cqs.masks.samples import some_heads
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.bundling import MOST_BUNDLED_ROWS, SMALL_ROWS, bundled_rows
 from cqs.schedule.layout import GridLayout
@@ -127,8 +130,9 @@ def estimated_reads(
 ) -> TaskReads:
     """Estimate what tasks read, without creating them. Exact in tokens without a mask, unless groups are empty.
 
-    For a grid, the mask is sampled, which errs by a few percent. For a quorum set the estimate may be several times too
-    large, because the mask may hide whole groups. See `bounded_sizes` for the parameters.
+    For a grid, the mask is sampled, which errs by a few percent, or more if it differs between many heads. For a
+    quorum set the estimate may be several times too large, because the mask may hide whole groups. See
+    `bounded_sizes` for the parameters.
     """
     T, S, W = problem.n_queries, problem.n_keys, workers
     if strategy == "cqs":
@@ -145,10 +149,12 @@ def estimated_reads(
     n_in_row = [last - first for first, last in pairwise(cuts)]
     n_queries = sum(n * height for n, height in zip(n_in_row, heights, strict=True))
     n_keys = R * S
-    if not problem.mask.hides_nothing:
-        sampled = range(R) if R <= _MOST_ROWS_ASKED else [i * R // _MOST_ROWS_ASKED for i in range(_MOST_ROWS_ASKED)]
+    if problem.mask.has_edges and not problem.mask.hides_nothing:
+        masks = [problem.mask] if problem.mask.is_shared else list(map(problem.mask.at, some_heads(problem.mask.lead)))
+        most = _MOST_ROWS_ASKED // max(len(masks), 1)
+        sampled = range(R) if most >= R else [i * R // most for i in range(most)]
         tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
-        n_keys = sum(_reached(problem, rows) for rows in tokens) * R // len(sampled)
+        n_keys = sum(_reached(masks, rows, S) for rows in tokens) * R // len(sampled)
     parts = W if grain.keys is None else -(-n_keys // grain.keys) + W // 2  # parts at the ends of groups are smaller
     return TaskReads(n_queries, n_keys, 0, parts * _cuts(max(heights), grain.rows), W + 2 * parts)
 
@@ -157,6 +163,6 @@ def _cuts(n: int, most: int | None) -> int:
     return 1 if most is None else -(-n // most)
 
 
-def _reached(problem: AttentionProblem, rows: range) -> int:
-    all_keys = range(problem.n_keys)
-    return sum(map(len, problem.mask.reach(rows, all_keys))) if problem.mask.has_edges else problem.n_keys
+def _reached(masks: Sequence[Mask], rows: range, n_keys: int) -> int:
+    """Return the number of keys that some rows reach under any of the masks."""
+    return sum(map(len, merged([part for mask in masks for part in mask.reach(rows, range(n_keys))])))

@@ -106,10 +106,13 @@ class Source(Protocol):
     """Interface through which a worker reads the groups of tokens of its task."""
 
     def queries(self, group: Group, heads: HeadBlock | None = None) -> Array:
-        """Return the queries of a group, `(*B, H, t, D)`, or only a block of its heads, `(h, t, D)`."""
+        """Return the queries of a group, `(*B, H, t, D)`, or only a block of its batch entries and heads.
+
+        A block is `q[heads.of_queries]`, with the shape `(*heads.shape, t, D)`.
+        """
 
     def keys(self, group: Group, heads: HeadBlock | None = None) -> KeyChunk:
-        """Return the keys and values of a group, `(*B, G, s, D)` and `(*B, G, s, E)`, or only a block of its heads."""
+        """Return the keys and values of a group, `(*B, G, s, D)` and `(*B, G, s, E)`, or those at `heads.of_keys`."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
