@@ -3,6 +3,7 @@
 import re
 import tracemalloc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -208,3 +209,11 @@ def test_a_mistake_is_refused_whatever_the_budget(tmp_path: Path) -> None:
     x = np.zeros((1, 8, 4), np.float32)
     with pytest.raises(OSError, match=r"none\.npy cannot be read"):
         cqs.attention_backward(tmp_path / "none.npy", x, x, x, x, x[..., 0], memory="1 KiB")
+
+
+def test_an_executor_runs_no_more_tasks_than_the_budget_has_room_for() -> None:
+    q, k, v = drawn((4, 64, 64), (2, 10_000, 64), (2, 10_000, 64))
+    out, lse = cqs.attention(q, k, v, return_lse=True)
+    with ThreadPoolExecutor(8) as executor, tracing():
+        cqs.attention_backward(out, q, k, v, out, lse, memory=16 * MIB, engine=executor)
+        assert tracemalloc.get_traced_memory()[1] <= 16 * MIB

@@ -177,3 +177,19 @@ def test_padded_queries_may_have_gradients_that_are_nan() -> None:
     out = attention(q, k, v, mask=KeyLengths(T, T - 5), sink_logits=sinks, dropout_p=0.1, seed=1)
     (out / out.norm(dim=-1, keepdim=True))[..., : T - 5, :].sum().backward()
     assert all(x.grad.isfinite().all() for x in (q, k, v, sinks))
+
+
+def test_nan_in_a_visible_key_shows_in_the_output() -> None:
+    q, k, v = (x.detach() for x in inputs())
+    k[0, 0, 20, 0] = torch.nan
+    with_dropout, without = (attention(q, k, v, is_causal=True, dropout_p=p).isnan() for p in (0.5, 0))
+    assert torch.equal(with_dropout, without)
+    assert without.any()
+
+
+def test_a_constant_bias_of_16_bits_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be a view of a few numbers, as for padding."""
+    bias, x = torch.randn(T).bfloat16().expand(2, H, T, T), inputs(torch.bfloat16)
+    expected, widen = attention(*x, bias=bias.float(), dropout_p=0.5, seed=1), torch.Tensor.float
+    monkeypatch.setattr(torch.Tensor, "float", lambda x: pytest.fail("copied") if x is bias else widen(x))
+    assert torch.equal(attention(*x, bias=bias, dropout_p=0.5, seed=1), expected)

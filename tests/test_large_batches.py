@@ -5,6 +5,7 @@ import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from hashlib import sha256
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -23,12 +24,13 @@ from systems import IS_WINDOWS  # which cannot remove the file of a memory map
 
 import cqs
 from cqs.errors import BudgetError
+from cqs.jobs.identity import contents_of
 from cqs.masks import Causal, Dense, KeyLengths, Mask, Random
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan
 from cqs.schedule.budget import HeadChoice
 from cqs.scores import ALiBi, Relative
-from cqs.sources import ShapeInput
+from cqs.sources import ShapeInput, open_input
 from cqs.testing import assert_exact, assert_exact_gradients
 
 BATCH, H, N = (2, 7), 4, 21
@@ -208,3 +210,31 @@ def test_the_budget_of_the_backward_pass_holds(call: Call) -> None:
         except BudgetError:
             assume(False)
         assert tracemalloc.get_traced_memory()[1] <= memory
+
+
+@pytest.mark.parametrize("chunks", [None, (2, 3, 1, 9, 8), (1, 7, 3, 21, 4)], ids=str)
+@pytest.mark.parametrize("batch", [BATCH, (3, 40), (0, 2)], ids=str)
+def test_jobs_hash_each_head_however_many_are_read_at_once(batch: tuple[int, ...], chunks: Any) -> None:
+    q = inputs_of(batch)[0]
+    of_heads = b"".join(sha256(head.tobytes()).digest() for head in q.reshape(-1, N, 8))
+    stored = q if chunks is None else pytest.importorskip("zarr").create_array({}, data=q, chunks=chunks)
+    assert contents_of(open_input("q", stored)) == sha256(of_heads).hexdigest()
+
+
+@pytest.mark.usefixtures("code_is_loaded")
+def test_a_job_with_many_heads_holds_its_budget(tmp_path: Path) -> None:
+    x = np.ones((1500, 8, 2, 4), np.float32)
+    out, _ = np.empty_like(x), cqs.attention(x[:1], x[:1], x[:1], job=tmp_path / "loads code")
+    with tracing():
+        cqs.attention(x, x, x, out=out, memory=3 * MIB, job=tmp_path / "job")
+        assert tracemalloc.get_traced_memory()[1] <= 3 * MIB
+
+
+@pytest.mark.parametrize("n_heads", [1, H])
+@pytest.mark.parametrize("library", [np, array_api_strict], ids=["numpy", "strict"])
+def test_maps_of_entries_that_share_a_call_are_those_of_each(library: Any, n_heads: int) -> None:
+    q, k, _ = (x[:, :, :n_heads] for x in inputs_of())
+    options = {"is_causal": True, "rows": 4, "columns": 5}
+    of_each = [cqs.attention_map(q[b], k[b], **options) for b in np.ndindex(*BATCH)]
+    together = cqs.attention_map(library.asarray(q), library.asarray(k), **options)
+    np.testing.assert_allclose(np.asarray(together).reshape(-1, n_heads, 4, 5), of_each, atol=1e-6)

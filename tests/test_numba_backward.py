@@ -331,3 +331,31 @@ def test_numba_takes_arrays_of_numpy() -> None:
     out, lse = cqs.attention(*arrays[:3], return_lse=True)
     with pytest.raises(OptionError, match="'numba': it takes arrays of NumPy, and tensors in main memory"):
         cqs.attention_backward(*map(strict.asarray, (arrays[3], *arrays[:3], out, lse)), kernel="numba")
+
+
+def test_only_sums_of_keys_that_are_seen_are_reset_and_added(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, time would grow with the square of the length under a window."""
+    q, k, v, dout = drawn(1, 1, 300, 3001, 16, 16)
+    mask, sums, buffers = SlidingWindow(20, 0, 1000) | SlidingWindow(3, 0, 2701), [], Workspace.buffers
+
+    def of_nan(self: Workspace, *arguments: Any) -> Any:
+        made = buffers(self, *arguments)
+        for buffer in made[-3:]:
+            buffer.fill(np.nan)
+        sums.append(made[-3].reshape(3001, 16))
+        return made
+
+    results = cqs.attention(q, k, v, mask=mask, return_lse=True)
+    monkeypatch.setattr(Workspace, "buffers", of_nan)
+    monkeypatch.setattr(numba.Call, "differentiate_carefully", lambda *_: pytest.fail("NaN was added"))
+    gradients = cqs.attention_backward(dout, q, k, v, *results, mask=mask, workers=1, engine=LocalEngine(1))
+    assert np.isnan(sums[-1][1400:2600]).all()
+    assert_exact_gradients(gradients, dout, q, k, v, mask=mask)
+
+
+def test_blocks_that_see_few_of_many_keys_share_their_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    q, k, v, dout = drawn(1, 1, 300_000, 300_000, 2, 2)
+    results, loop, tables = cqs.attention(q, k, v, mask=SlidingWindow(9), return_lse=True), numba.Call.loop, []
+    monkeypatch.setattr(numba.Call, "loop", lambda self, *x, **y: tables.append(1) or loop(self, *x, **y))
+    cqs.attention_backward(dout, q, k, v, *results, mask=SlidingWindow(9), workers=1)
+    assert len(tables) < 300_000 / 1024

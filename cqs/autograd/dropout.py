@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from cqs.autograd.function import Inputs, Options, attend, rounding_errors
-from cqs.backend.arrays import is_tensor
+from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.masks import Random
 from cqs.types import Array
 
@@ -20,7 +20,9 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
     1. Dropout does not normalise the weights again. So they are multiplied by the share of all weights that they had,
     which follows from the log-sum-exps of both calls, and from their rounding errors.
     """
-    x, kept = Inputs(*map(_widened, inputs)), 1 - probability  # the gradients of both calls are added, then rounded
+    # the gradients of both calls are added, then rounded; but a constant bias may be a huge view of few numbers
+    bias = _widened(inputs.bias) if may_have_derivative(inputs.bias) else inputs.bias
+    x, kept = Inputs(*map(_widened, inputs._replace(bias=None)))._replace(bias=bias), 1 - probability
     if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
         x = x._replace(seed=torch.randint(2**62, (), device="cpu"))
     ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # results that are all 0 would be computed again, with more care
@@ -34,7 +36,7 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
     of_dropped = (of_dropped - top) + rounding_errors(*to_dropped, of_dropped)
     share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
     # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
-    return torch.where(share > 0, out * (share / kept), 0), top + torch.logaddexp(of_kept, of_dropped)
+    return torch.where(share != 0, out * (share / kept), 0), top + torch.logaddexp(of_kept, of_dropped)
 
 
 def _widened(x: Any) -> Any:

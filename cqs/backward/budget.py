@@ -227,7 +227,8 @@ def _families(
     problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None, has_rest: bool
 ) -> Iterator[_Family]:
     read_bytes, is_staged = max(x.read_bytes for x in inputs), any(x.is_staged for x in inputs)
-    setting = replace(scheduler.setting, read_bytes=read_bytes, cached_bytes=cached_bytes(inputs))
+    memory = parse_bytes("memory", scheduler.memory)  # by which engines know that they must not run more tasks
+    setting = replace(scheduler.setting, memory=memory, read_bytes=read_bytes, cached_bytes=cached_bytes(inputs))
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]

@@ -31,7 +31,7 @@ from cqs.kernels.numba_steps import least_rows
 from cqs.kernels.numba_tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, LONGEST_VECTOR, MOST_NUMBA_KEYS
+from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, LONGEST_VECTOR, MOST_NUMBA_KEYS, PAGE_KEYS
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
@@ -278,7 +278,11 @@ class Call:
 
     def _steps(self, blocks: Sequence[range], n_items: int) -> Iterator[Tables]:
         """Yield the tables of some blocks, each limited to the work between two checks for `n_items` items."""
-        most = max(MOST_WORK // (self._work_of_a_key * self.starts[-1] * n_items), 1)
+        n_keys, most_keys = self.starts[-1], MOST_WORK // (self._work_of_a_key * n_items)
+        if n_keys * len(blocks) > most_keys:  # a mask may hide most of them
+            rows = range(blocks[0].start, blocks[-1].stop)
+            n_keys = sum(map(len, self.variation.tabled.seen(rows, may_evaluate=False)))
+        most = max(most_keys // max(n_keys, 1), 1)
         for first in range(0, len(blocks), most):
             for table in self.tables.of(blocks[first : first + most]):
                 yield from self.tables.steps(table) if isinstance(table, range) else [table]
@@ -315,13 +319,14 @@ class Call:
         sizes = [
             *loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width),
             *(shape.n_keys * loops.padded(width) for width in (shape.width, shape.value_width)),
+            -(-shape.n_keys // PAGE_KEYS),
         ]
-        *room, dk, dv = work.buffers("backward", sizes, self.dq.dtype)
+        *room, dk, dv, used = work.buffers("backward", sizes, self.dq.dtype)
         of_bias = (0, 0, 0) if bias_sums is None else _place_of(bias_sums, self.variation.region.scores)
         loops.differentiate(
             *self.arrays, self.places[share], np.array(self.starts), *self.lse_and_delta, *self.factors, items,
             table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
-            tuple(room), (dk, dv), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
+            tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
         )  # fmt: skip

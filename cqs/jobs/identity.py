@@ -3,7 +3,7 @@
 import hashlib
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from math import prod
 from typing import Any
@@ -17,10 +17,12 @@ from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, Scores
 from cqs.sources import Input, NpyInput, ZarrInput, byte_parts, steps
+from cqs.sources.pieces import grown
 
 __all__ = ["contents_of", "differences", "file_of", "identity_of", "words_of"]
 
 _MOST_NUMBERS = 64  # longest list that is stored in full; longer ones are stored as a hash
+_NUMBERS_AT_ONCE, _LEAST_OF_A_HEAD = 1 << 14, 64  # of short heads, each of which also takes memory for its hash
 _ROWS = 100  # rows that show whether a file was written through a memory map
 _HASH = "sha256"
 
@@ -77,14 +79,19 @@ def contents_of(x: Input) -> str:
     Each head is hashed separately, and the result is a hash of these hashes. So heads can be read in the order in which
     the file stores them.
     """
-    heads = x.shape[:-2]
-    hashers = {place: hashlib.sha256() for place in np.ndindex(*heads)}
-    for lead, start, stop in _walk(x):
-        block = x.read(lead, start, stop)
-        first = tuple(i.start for i in lead)
-        for place in np.ndindex(*block.shape[:-2]):
-            _add(hashers[tuple(a + b for a, b in zip(first, place, strict=True))], block[place])
-    return hashlib.sha256(b"".join(hasher.digest() for hasher in hashers.values())).hexdigest()
+    total, n_hashed, waiting = hashlib.sha256(), 0, dict[int, bytes]()
+    for box, tokens in _walk(x):
+        hashers = {place: hashlib.sha256() for place in np.ndindex(*(i.stop - i.start for i in box))}
+        for start, stop in tokens:
+            block = x.read(box, start, stop)
+            for place, hasher in hashers.items():
+                _add(hasher, block[place])
+        numbers = np.ravel_multi_index(tuple(np.mgrid[box]), x.shape[:-2]).ravel().tolist()
+        waiting.update(zip(numbers, (hasher.digest() for hasher in hashers.values()), strict=True))
+        while n_hashed in waiting:
+            total.update(waiting.pop(n_hashed))
+            n_hashed += 1
+    return total.hexdigest()
 
 
 def file_of(x: Input) -> dict[str, Any] | None:
@@ -105,23 +112,23 @@ def _hash_of_some_rows(x: Input) -> str:
     return hasher.hexdigest()
 
 
-def _walk(x: Input) -> Iterator[tuple[tuple[slice, ...], int, int]]:
-    """Yield blocks of an input, with the tokens of each head in order.
+def _walk(x: Input) -> Iterator[tuple[tuple[slice, ...], Iterable[tuple[int, int]]]]:
+    """Yield boxes of heads of an input, each with the parts in which its tokens are read.
 
-    Blocks are whole chunks if the input is chunked, otherwise parts of single heads. They are as small as those that
-    are read for tasks, which the memory budget counts.
+    Parts are whole chunks if the input is chunked, otherwise parts of single heads, or some short heads. They are as
+    small as those that are read for tasks, which the memory budget counts.
     """
     *heads, n_tokens, width = x.shape
     chunks = x.layout.read_box if isinstance(x, ZarrInput) else getattr(x, "chunk", None)
-    sizes = [1] * len(heads) if chunks is None else chunks[: len(heads)]
-    counts = [-(-n // size) for n, size in zip(heads, sizes, strict=True)]
-    for place in np.ndindex(*counts):
-        lead = tuple(slice(i * n, min((i + 1) * n, length)) for i, n, length in zip(place, sizes, heads, strict=True))
+    n_short = _NUMBERS_AT_ONCE // max(n_tokens * width, _LEAST_OF_A_HEAD)
+    sizes = grown([1] * len(heads), heads, n_short) if chunks is None else chunks[: len(heads)]
+    for place in np.ndindex(*(-(-n // size) for n, size in zip(heads, sizes, strict=True))):
+        box = tuple(slice(i * n, min((i + 1) * n, length)) for i, n, length in zip(place, sizes, heads, strict=True))
         if chunks is None:
-            yield from ((lead, start, stop) for start, stop in steps(0, n_tokens, width))
+            yield box, steps(0, n_tokens, width)
         else:
             step = max(chunks[-2], 1)  # 0 without tokens
-            yield from ((lead, i, min(i + step, n_tokens)) for i in range(0, n_tokens, step))
+            yield box, ((i, min(i + step, n_tokens)) for i in range(0, n_tokens, step))
 
 
 def _value(name: str, value: Any, reads: bool) -> Any:

@@ -2,7 +2,7 @@
 
 import operator
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Self
 
@@ -28,6 +28,10 @@ class Bins:
 
     starts: tuple[int, ...]
     n_tokens: int
+    _starts: Integers = field(init=False, repr=False, compare=False)  # every task asks, and there may be millions
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_starts", np.array(self.starts, np.int64))
 
     @classmethod
     def of(cls, name: str, wanted: Any, n_tokens: int) -> Self:
@@ -72,12 +76,11 @@ class Bins:
     @property
     def sizes(self) -> Integers:
         """Number of tokens in each bin."""
-        ends = (*self.starts[1:], self.n_tokens)
-        return np.array(ends, np.int64)[: len(self)] - np.array(self.starts, np.int64)
+        return np.diff(self._starts, append=self.n_tokens)
 
     def numbers(self, tokens: Integers) -> Integers:
         """Return the index of the bin of each token."""
-        numbers: Integers = np.searchsorted(np.array(self.starts, np.int64), tokens, side="right") - 1
+        numbers: Integers = np.searchsorted(self._starts, tokens, side="right") - 1
         return numbers
 
 

@@ -23,6 +23,8 @@ from cqs.types import Array, Integers
 
 __all__ = ["MapResult", "MapWorker"]
 
+Entries = tuple[int | slice, ...]  # index into the batch dimensions
+
 _MOST_TOGETHER = 1 << 18  # scores, queries or keys of heads that share a call, in numbers
 
 
@@ -123,31 +125,42 @@ class MapWorker:
         )
         dtype, shared = dtype_of(namespace_of(q=q), p.accumulator_dtype), p.n_heads // p.n_kv_heads
 
-        def work(item: tuple[tuple[int, ...], range], space: Workspace) -> None:
+        def work(item: tuple[Entries, range], space: Workspace) -> None:
             b, heads = item
             index = (*b, heads.start if len(heads) == 1 else slice(heads.start, heads.stop), ...)
+            first = (*(i.start if isinstance(i, slice) else i for i in b), heads.start)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
                     q[index], lse[index][..., 0], [_keys_of(x[(*b, ...)], heads, shared) for x in keys],
-                    (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=region.at((*b, heads.start)),
+                    (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=region.at(first),
                     dtype=dtype, block_bytes=self.grain.block_bytes, space=space,
                     rest=None if rest is None else rest[index],
                 )  # fmt: skip
 
-        # short heads with the same mask and scores share a call, which takes 0.3 ms of Python
-        numbers = max(region.n_rows, p.width, 1) * max(region.n_columns, p.width, 1)
-        together = max(_MOST_TOGETHER // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
-        items = [(b, heads) for b in np.ndindex(*p.batch) for heads in even_cuts(p.n_heads, together)]
         with compute_threads() as pool:
-            pool.share(items, work, threads)
+            pool.share(_calls(p, region), work, threads)
+
+
+def _calls(p: AttentionProblem, region: Region) -> list[tuple[Entries, range]]:
+    """Return the batch entries and heads of each call. Short ones with the same mask and scores share one.
+
+    A call takes 0.3 ms of Python.
+    """
+    numbers = max(region.n_rows, p.width, 1) * max(region.n_columns, p.width, 1)
+    n_heads = max(_MOST_TOGETHER // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
+    entries: list[Entries] = list(np.ndindex(*p.batch))
+    if p.batch and n_heads >= 2 * p.n_heads and region.is_shared:
+        cuts = even_cuts(p.batch[-1], n_heads // p.n_heads)
+        entries = [(*b, slice(cut.start, cut.stop)) for b in np.ndindex(*p.batch[:-1]) for cut in cuts]
+    return [(b, heads) for b in entries for heads in even_cuts(p.n_heads, n_heads)]
 
 
 def _keys_of(keys: Array, heads: range, shared: int) -> Array:
-    """Return the keys of some query heads, `(heads, s, D)`, or `(s, D)` for a single one."""
+    """Return the keys of some query heads, `(..., heads, s, D)`, or `(..., s, D)` for a single one."""
     if len(heads) == 1:
-        return keys[heads.start // shared, ...]
+        return keys[..., heads.start // shared, :, :]
     xp = namespace_of(k=keys)
-    return xp.take(keys, xp.asarray([h // shared for h in heads], device=keys.device), axis=0)
+    return xp.take(keys, xp.asarray([h // shared for h in heads], device=keys.device), axis=keys.ndim - 3)
 
 
 def _tokens(groups: Sequence[Group]) -> Integers:

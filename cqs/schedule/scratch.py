@@ -22,6 +22,7 @@ __all__ = [
     "MOST_HEAD_SUMS",
     "MOST_ITEMS",
     "MOST_NUMBA_KEYS",
+    "PAGE_KEYS",
     "PAIR_BYTES",
     "PANEL",
     "TILE_KEYS",
@@ -50,7 +51,8 @@ MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, wi
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
 MOST_HEAD_SUMS = 1 << 18  # numbers in the gradient of one head's bias, if heads share a call of the backward pass
-_BACKWARD_BUFFERS = 13  # those of `room_sizes`, and the sums of keys and of values
+PAGE_KEYS = 64  # keys whose sums the compiled backward pass resets and adds together
+_BACKWARD_BUFFERS = 14  # those of `room_sizes`, the sums of keys and of values, and which pages of them are used
 LINE_BYTES = 64  # of a cache line
 LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
@@ -153,7 +155,8 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
     tiles, lanes = 3 * TILE_KEYS * PANEL, 2 * BACKWARD_LANES + 3 * PANEL
     of_changes = PANEL * (1 + TILE_KEYS) + LONGEST_VECTOR**2
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
-    return itemsize * ((4 * BACKWARD_LANES + MOST_NUMBA_KEYS + n_keys) * wide + tiles + lanes + of_changes) + gaps
+    of_keys = (MOST_NUMBA_KEYS + n_keys) * wide + -(-n_keys // PAGE_KEYS)
+    return itemsize * (4 * BACKWARD_LANES * wide + of_keys + tiles + lanes + of_changes) + gaps
 
 
 def careful_bytes(block_bytes: int) -> int:

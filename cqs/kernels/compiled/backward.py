@@ -14,6 +14,7 @@ from cqs.kernels.numba_scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .backward_bias import BiasSums
+from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, seen_where
@@ -21,7 +22,7 @@ from .number import ITEM, REAL, as_real
 from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .tiles import fill, fold
-from .vectors import LANES, VECTOR_BYTES, all_less, compiled, inlined, load, spread, store
+from .vectors import VECTOR_BYTES, compiled, inlined, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
 
@@ -51,48 +52,6 @@ def room_sizes(n_lanes, n_keys, width, value_width):
         3 * PANEL,
         CHANGE_ITEMS,
     )
-
-
-@compiled(boolean(int64, int64, REAL))
-def _is_finite(numbers, n, factor):
-    """Return whether n numbers times a factor are finite; n is a multiple of `LANES`."""
-    zero = spread(_ZERO)
-    for place in range(numbers, numbers + n * ITEM, VECTOR_BYTES):
-        zero = zero + load(place) * spread(factor) * spread(_ZERO)
-    return all_less(zero, spread(_ONE))
-
-
-@compiled(void(int64, int64, int64, REAL, REAL, boolean))
-def _write_row(sums, row, width, first, second, adds):
-    """Write a row of sums times two factors, or add it to the numbers that are there."""
-    for e in range(0, width // LANES * LANES, LANES):
-        numbers = load(sums + e * ITEM) * spread(first) * spread(second)
-        store(numbers + load(row + e * ITEM) if adds else numbers, row + e * ITEM)
-    for e in range(width // LANES * LANES, width):
-        number = read(sums + e * ITEM, _ZERO) * first * second
-        write(number + read(row + e * ITEM, _ZERO) if adds else number, row + e * ITEM)
-
-
-@compiled(void(int64[:, :, :, ::1], int64, int64, int64, int64[::1], int64, REAL, REAL))
-def _add_up(gradients, batch, head, which, starts, sums, first, second):
-    """Add the sums of keys (`which` is 0) or values (1), times two factors, to their gradients, chunk by chunk."""
-    for n in range(gradients.shape[1]):
-        width = gradients[batch, n, which, 5]
-        row = gradients[batch, n, which, 0] + head * gradients[batch, n, which, 1]
-        for i in range(starts[n], starts[n + 1]):
-            _write_row(sums + i * padded(width) * ITEM, row, width, first, second, True)
-            row += gradients[batch, n, which, 2]
-
-
-@compiled(boolean(int64[:, :, :, ::1], int64, int64, int64[::1], int64, int64, REAL, REAL))
-def _finish_keys(gradients, batch, head, starts, dk, dv, first, second):
-    """Add the sums of a head's keys and values to their gradients if all are finite. Return whether they are."""
-    n_keys, width, value_width = starts[-1], padded(gradients[batch, 0, 0, 5]), padded(gradients[batch, 0, 1, 5])
-    if not (_is_finite(dk, n_keys * width, first) and _is_finite(dv, n_keys * value_width, _ONE)):
-        return False
-    _add_up(gradients, batch, head, 0, starts, dk, first, second)
-    _add_up(gradients, batch, head, 1, starts, dv, _LOWER, _ONE)
-    return True
 
 
 class Block(NamedTuple):
@@ -185,7 +144,7 @@ def _write_queries(block, sums, dq, head, first_row, first, second):
         panel_sums, (r, i) = sums + panel.dq - block.dq, divmod(panel.lane, panel.n_rows)
         for j in range(panel.n_lanes):
             row = address_of(dq) + ((head + r) * n_tokens + first_row + i) * width * ITEM
-            _write_row(panel_sums + j * padded(width) * ITEM, row, width, first, second, False)
+            write_row(panel_sums + j * padded(width) * ITEM, row, width, first, second, False)
             r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
 
 
@@ -207,7 +166,7 @@ _ROOM = types.UniTuple(REAL[::1], 11)
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], int64[:, :, :, ::1], int64[::1], _OF_ROWS, _OF_ROWS,
         REAL, REAL, REAL, int64[:, ::1], int64[:, ::1], int64[:, ::1], int32[::1],
         boolean[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
-        types.UniTuple(REAL[::1], 2), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
+        types.UniTuple(REAL[::1], 3), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
         types.UniTuple(int64, 3), REAL[::1],
     )
 )  # fmt: skip
@@ -241,8 +200,8 @@ def differentiate(
         Buffers of the sizes that `room_sizes` returns. If the pieces of a block span several calls, its sums stay here
         in between.
     sums : tuple of arrays
-        Buffers for the gradients of all keys, and of all values, of one head. If the blocks of an item span several
-        calls, its sums stay here in between.
+        Buffers of `KeySums`: for the gradients of all keys and of all values of one head, and a number for each page.
+        If the blocks of an item span several calls, its sums stay here in between.
     most_keys : int
         Maximum number of keys that are read at a time, for one panel after the other.
     dq : REAL, `(heads, T, D)`
@@ -268,6 +227,7 @@ def differentiate(
     flags = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts))
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
     width, value_width = padded(depth), padded(value_depth)
+    key_sums = KeySums(dk, dv, address_of(sums[2]), n_keys, width, value_width)
     bias_at, bias_row, bias_item = bias_sums
     first_factor, second_factor = (scale, _LOWER) if abs(scale) >= 1 else (_LOWER, scale)
     for item in range(items.shape[0]):
@@ -276,8 +236,7 @@ def differentiate(
         changing = change_of_head(Change(*change), of_heads, slopes, first_head)
         if opens:
             head_sums[:] = _ZERO
-            fill(dk, n_keys * width, _ZERO)
-            fill(dv, n_keys * value_width, _ZERO)
+            sums[2][:] = _ZERO
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             n_lanes = items[item, 3] * n_rows
@@ -300,6 +259,7 @@ def differentiate(
                     k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
                     k, v = _copy_keys(k_rows, v_rows, keys, values, width, value_width, hidden_at, key)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
+                    open_keys(key_sums, place, place + n_here)
                     dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM
                     for n in range(n_panels):
                         panel = _panel(block, n)
@@ -314,9 +274,9 @@ def differentiate(
                 fold(dq_sums, kept, n_sums, is_kept)
             if ends:
                 total = kept if is_kept else dq_sums
-                is_fit[item] &= _is_finite(total, n_sums, first_factor)
+                is_fit[item] &= is_finite(total, n_sums, first_factor)
                 _write_queries(block, total, dq, first_head, first_row, first_factor, second_factor)
         if closes and is_fit[item]:
-            is_fit[item] = _finish_keys(gradients, batch, kv_head, starts, dk, dv, first_factor, second_factor)
+            is_fit[item] = finish_keys(gradients, batch, kv_head, starts, key_sums, first_factor, second_factor)
         if closes and is_fit[item] and len(head_sums) > 0:
-            _write_row(address_of(head_sums), items[item, 6], len(head_sums), _ONE, _ONE, True)
+            write_row(address_of(head_sums), items[item, 6], len(head_sums), _ONE, _ONE, True)
