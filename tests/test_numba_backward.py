@@ -16,7 +16,7 @@ from cqs.backward import Gradients, numba
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
 from cqs.kernels import numba_modules
-from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, Ranges, SlidingWindow
 from cqs.schedule import call_shape
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact_gradients
@@ -335,8 +335,8 @@ def test_numba_takes_arrays_of_numpy() -> None:
 
 def test_only_sums_of_keys_that_are_seen_are_reset_and_added(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, time would grow with the square of the length under a window."""
-    q, k, v, dout = drawn(1, 1, 300, 3001, 16, 16)
-    mask, sums, buffers = SlidingWindow(20, 0, 1000) | SlidingWindow(3, 0, 2701), [], Workspace.buffers
+    q, k, v, dout = drawn(1, 1, 3001, 3001, 16, 16)
+    mask, sums, buffers = Ranges(1000, 1100) | Ranges(2990, 3001), [], Workspace.buffers
 
     def of_nan(self: Workspace, *arguments: Any) -> Any:
         made = buffers(self, *arguments)
