@@ -13,6 +13,7 @@ import numpy as np
 from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import And, Causal, Documents, Mask, NoMask, Not, Or, is_json, mask_from_dict
+from cqs.masks.algebra import outline_of
 from cqs.masks.conversion import as_mask, check_causal_bias
 from cqs.types import Array, DType
 from cqs.units import shortened
@@ -181,9 +182,9 @@ class AttentionProblem:
 
     @property
     def most_flops(self) -> int:
-        """`flops` of the visible pairs, or of all pairs if the mask would have to be evaluated to count them."""
-        n_all_pairs = math.prod(self.mask.lead) * self.n_queries * self.n_keys
-        return self.flops(self.n_pairs if self.mask.has_edges else n_all_pairs)
+        """`flops` of the visible pairs, as far as they are known without evaluating the mask pair by pair."""
+        outlined = replace(self, mask=outline_of(self.mask))
+        return outlined.flops(outlined.n_pairs)
 
     def input_bytes(self, n_queries: int, n_keys: int) -> int:
         """Return the size of `n_queries` queries and `n_keys` keys and values, over all heads and batch entries."""

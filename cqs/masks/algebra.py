@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.masks.bands import Causal, PrefixLM, Sinks
+from cqs.masks.bands import Causal, NoMask, PrefixLM, Sinks
 from cqs.masks.conversion import as_mask
-from cqs.masks.mask import Coverage, Mask
+from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
 from cqs.masks.padding import KeyLengths
 from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Not", "Or"]
+__all__ = ["And", "Not", "Or", "outline_of"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
@@ -95,8 +95,11 @@ class _Pair(Mask):
 
     def _classified(self, rows: range, cols: range, decisive: Coverage) -> Coverage:
         """Classify by each of the parts, the quick ones first, then by pairs. One that says `decisive` settles it."""
-        open_parts = []
+        open_parts: list[Mask] = []
+        is_large = len(rows) * len(cols) > MOST_EVALUATED
         for mask in sorted(self.parts(), key=lambda mask: not mask.has_edges):
+            if open_parts and is_large and not mask.has_edges:  # under a window, that would take longer than attention
+                return Coverage.PARTIAL
             coverage = mask.classify(rows, cols)
             if coverage is decisive:
                 return coverage
@@ -329,3 +332,11 @@ class Not(Mask):
     def count(self, rows: range, cols: range) -> int:
         """Return the area of the rectangle minus the pairs that are visible under the mask."""
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
+
+
+def outline_of(mask: Mask) -> Mask:
+    """Return a mask with edges that shows all that a mask shows: the window of `window & array`, for example."""
+    if mask.has_edges:
+        return mask
+    parts = [part for part in mask.parts() if part.has_edges] if isinstance(mask, And) else []
+    return reduce(And, parts) if parts else NoMask()

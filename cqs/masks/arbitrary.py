@@ -77,6 +77,8 @@ class Dense(EvaluatedMask):
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Evaluate the rectangle for every head, block by block, until two pairs differ. Its size is not limited."""
+        of_axes = zip((rows, cols), self.array.strides[-2:], strict=True)
+        rows, cols = (part if stride else part[:1] for part, stride in of_axes)  # one of a broadcast axis is enough
         return self._evaluated(rows, cols, math.inf)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:

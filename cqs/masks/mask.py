@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from functools import reduce
-from itertools import groupby
+from itertools import groupby, islice
 from operator import itemgetter, or_
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -20,12 +20,13 @@ from cqs.types import Booleans, Integers
 if TYPE_CHECKING:
     from cqs.masks.algebra import And, Not, Or
 
-__all__ = ["MOST_PAIRS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
+__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 _SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
+_FEW_ROWS = 256  # that are counted together
 _AT_FIRST = 1 << 12  # pairs that are evaluated first; most partly visible rectangles are recognised by then
-_EVALUATED = 1 << 22  # most pairs, over all heads, of a rectangle that is evaluated to classify it
+MOST_EVALUATED = 1 << 22  # most pairs, over all heads, of a rectangle that is evaluated to classify it
 
 
 class Coverage(Enum):
@@ -123,7 +124,7 @@ class Mask(ABC):
     def classify(self, rows: range, cols: range) -> Coverage:
         """Return how much of the rectangle of queries `rows` and keys `cols` is visible, over all heads."""
         if not self.has_edges:
-            return self._evaluated(rows, cols, _EVALUATED)
+            return self._evaluated(rows, cols, MOST_EVALUATED)
         if not self.is_shared:
             return _common(mask.classify(rows, cols) for mask in self._heads())
         n_visible = self.count(rows, cols)
@@ -150,22 +151,23 @@ class Mask(ABC):
 
     def count(self, rows: range, cols: range) -> int:
         """Return the exact number of visible (query, key) pairs in the rectangle, summed over `lead`."""
-        if not self.is_shared:
+        if not self.is_shared and not self._has_short_spans(rows):
             return sum(mask.count(rows, cols) for mask in self._heads())
-        if not self.has_edges:
-            return sum(int(np.count_nonzero(self.block(*block))) for block in _blocks(rows, cols))
-        return sum(int((stops - starts)[is_seen].sum()) for starts, stops, is_seen in self.segments(rows, cols))
+        if self.has_edges:
+            return sum(int((stops - starts).sum()) for starts, stops in self._runs(rows, cols))
+        step = max(_FEW_ROWS, MOST_PAIRS // max(len(cols), 1))
+        strips = (rows[n : n + step] for n in range(0, len(rows), step))
+        blocks = (block for some in strips for keys in self.may_reach(some, cols) for block in _blocks(some, keys))
+        return sum(int(np.count_nonzero(self.block(*block))) for block in blocks)
 
     def counts_before(self, rows: range, cols: range, cuts: Integers) -> Integers:
         """Return, for each cut, the `count` of the keys of `cols` before it. A cut is a key of `cols`, or `cols.stop`.
 
         Only for masks with edges. All cuts together take little more time than one.
         """
-        if not self.is_shared:
-            return sum((mask.counts_before(rows, cols, cuts) for mask in self._heads()), np.zeros(len(cuts), np.int64))
         counts = np.zeros(len(cuts), np.int64)
-        for starts, stops, is_seen in self.segments(rows, cols):
-            counts += _summed_up_to(stops[is_seen], cuts) - _summed_up_to(starts[is_seen], cuts)
+        for starts, stops in self._runs(rows, cols):
+            counts += _summed_up_to(stops, cuts) - _summed_up_to(starts, cuts)
         return counts
 
     def segments(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers, Booleans]]:
@@ -234,6 +236,22 @@ class Mask(ABC):
 
     def _heads(self) -> Iterator["Mask"]:
         return (self.at(index) for index in np.ndindex(*self.lead))
+
+    def _has_short_spans(self, rows: range) -> bool:
+        """Whether it takes less time to ask all heads at once for the `spans` of each row than to ask each head."""
+        return self.has_spans and self.has_edges and 0 < len(rows) <= _FEW_ROWS
+
+    def _runs(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers]]:
+        """Yield starts and stops of the runs of keys that each row of each head sees. Only for masks with edges."""
+        if self.is_shared:
+            yield from ((starts[is_seen], stops[is_seen]) for starts, stops, is_seen in self.segments(rows, cols))
+        elif self._has_short_spans(rows):
+            heads = np.ndindex(*self.lead)
+            while some := list(islice(heads, _SEGMENTS // len(rows))):
+                starts, stops = self.spans_of(some, np.arange(rows.start, rows.stop), cols).reshape(2, -1)
+                yield starts, stops
+        else:
+            yield from (runs for mask in self._heads() for runs in mask._runs(rows, cols))
 
     def _evaluated(self, rows: range, cols: range, most_pairs: float) -> Coverage:
         """Classify by evaluating block by block until two pairs differ. PARTIAL if there are more than `most_pairs`.

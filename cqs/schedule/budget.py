@@ -69,6 +69,7 @@ _DEVICE_LEVELS = (
 _MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
+_MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
 _SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
 
 
@@ -246,11 +247,14 @@ def _fewer(setting: Setting) -> Iterator[Setting]:
 def _maker(
     problem: AttentionProblem, strategy: str, heads: HeadChoice, level: tuple[int, int, int, float], setting: Setting
 ) -> Callable[[int], Candidate]:
+    streams = not problem.mask.has_edges and problem.n_keys > _MANY_KEYS
+
     def make(W: int) -> Candidate:
         if strategy == "cqs":
             grain = Grain(heads.kv_heads, block_bytes=level[0], entries=heads.entries)
             return Candidate(problem, strategy, W, cover_size(W), grain, setting, level[-1])
-        return Candidate(problem, strategy, W, 0, of_complete_rows(W, setting, heads, level), setting, level[-1])
+        grain = of_complete_rows(W, setting, heads, level, streams=streams)
+        return Candidate(problem, strategy, W, 0, grain, setting, level[-1])
 
     return make
 
@@ -260,13 +264,14 @@ def of_complete_rows(
     setting: Setting,
     heads: HeadChoice = HeadChoice(),  # noqa: B008  # a tuple
     level: tuple[int, int, int, float] = _LEVELS[0],
+    streams: bool = False,
 ) -> Grain:
     """Return the grain of strategy "tiles" in which each task has one group of queries and all keys.
 
-    Keys that are not in memory are streamed.
+    Keys are streamed if they are not in memory, or if `streams` asks for it.
     """
     block_bytes, rows, keys, _ = level
-    if not setting.is_staged:
+    if not (setting.is_staged or streams):
         return Grain(heads.kv_heads, workers, block_bytes=block_bytes, entries=heads.entries)
     return Grain(heads.kv_heads, workers, rows, keys, block_bytes, heads.entries)
 

@@ -136,14 +136,14 @@ def _seen(strip: Strip, mask: Mask, is_trimmed: bool) -> list[Group]:
         return keys
     queries = strip.query.tokens
     visible = [key for key in keys if mask.classify(queries, range(key.start, key.stop)) is not Coverage.EMPTY]
-    if not (is_trimmed and mask.has_edges):
+    if not is_trimmed:
         return visible
     return [part for key in visible for part in _trimmed(key, queries, mask)]
 
 
 def _trimmed(key: Group, queries: range, mask: Mask) -> Iterator[Group]:
     """Yield the parts of a key group that the queries see."""
-    parts = mask.reach(queries, key.tokens)
+    parts = mask.may_reach(queries, key.tokens)
     n_together = -(-len(parts) // MOST_PARTS)  # if there are very many parts, adjacent ones are read together
     for cut in even_cuts(len(parts), n_together) if parts else []:  # no parts if there are no heads
         yield Group(key.index, parts[cut.start].start, parts[cut.stop - 1].stop)

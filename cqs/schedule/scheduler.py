@@ -61,7 +61,7 @@ def _is_long(problem: AttentionProblem) -> bool:
     """Whether a problem takes a few CPUs a minute or more. The mask is only counted if it can change the answer."""
     width = problem.width + problem.value_width
     most_flops = 2 * problem.n_batch_heads * problem.n_queries * problem.n_keys * width
-    return most_flops > _LONG_FLOPS and (not problem.mask.has_edges or problem.flops(problem.n_pairs) > _LONG_FLOPS)
+    return most_flops > _LONG_FLOPS and problem.most_flops > _LONG_FLOPS
 
 
 @dataclass(frozen=True, slots=True)

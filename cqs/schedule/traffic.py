@@ -6,6 +6,7 @@ from itertools import pairwise
 from math import prod
 
 from cqs.masks import Mask
+from cqs.masks.algebra import outline_of
 from cqs.masks.runs import merged
 from cqs.masks.samples import some_heads
 from cqs.problem import DTYPES, AttentionProblem
@@ -149,8 +150,8 @@ def estimated_reads(
     n_in_row = [last - first for first, last in pairwise(cuts)]
     n_queries = sum(n * height for n, height in zip(n_in_row, heights, strict=True))
     n_keys = R * S
-    if problem.mask.has_edges and not problem.mask.hides_nothing:
-        masks = [problem.mask] if problem.mask.is_shared else list(map(problem.mask.at, some_heads(problem.mask.lead)))
+    if not (mask := outline_of(problem.mask)).hides_nothing:
+        masks = [mask] if mask.is_shared else list(map(mask.at, some_heads(mask.lead)))
         most = _MOST_ROWS_ASKED // max(len(masks), 1)
         sampled = range(R) if most >= R else [i * R // most for i in range(most)]
         tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
