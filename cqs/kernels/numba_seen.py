@@ -22,6 +22,7 @@ from cqs.types import Booleans, Integers
 __all__ = ["BlockTables"]
 
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
+_LEAST_TRIMMED = 16  # columns that are worth a piece of their own to save their flags
 _MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none
 
 
@@ -199,8 +200,7 @@ class BlockTables:
                 elif (bounds := _bounds_of(seen)) is not None:
                     yield piece._replace(kind=BOUNDED, bounds=bounds, n_bytes=_BOUND_BYTES * len(rows))
                 else:
-                    hidden = np.logical_not(seen.T, order="C")
-                    yield piece._replace(kind=FLAGGED, flags=hidden, n_bytes=hidden.size)
+                    yield from _flagged(piece, seen, trims=self.region.mask.has_edges)
 
     def _pairs_at_once(self, rows: range) -> int:
         """Return for how many pairs a mask with edges is evaluated at a time: for few rows as many as for a block."""
@@ -287,6 +287,18 @@ class BlockTables:
     def _token(self, piece: _Piece) -> int:
         """Return the token number of a piece's first key, or 0 if scores are not changed."""
         return 0 if self.region.scores is None else next(self.region.key_runs(piece.columns))[1].start
+
+
+def _flagged(piece: _Piece, seen: Booleans, trims: bool) -> Iterator[_Piece]:
+    """Yield a piece with flags. If it `trims`, many columns at its ends that all rows see are pieces without."""
+    first, stop = 0, (n := len(piece.columns))
+    if trims:
+        mixed = np.flatnonzero(~seen.all(axis=0)).tolist()
+        first, stop = mixed[0] if mixed[0] >= _LEAST_TRIMMED else 0, mixed[-1] + 1
+        stop = stop if n - stop >= _LEAST_TRIMMED else n
+    hidden = np.logical_not(seen[:, first:stop].T, order="C")
+    flagged = piece.part(first, stop)._replace(kind=FLAGGED, flags=hidden, n_bytes=hidden.size)
+    return (part for part in (piece.part(0, first), flagged, piece.part(stop, n)) if part.columns)
 
 
 def _bounds_of(seen: Booleans) -> Integers | None:
