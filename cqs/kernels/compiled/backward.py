@@ -235,8 +235,7 @@ def differentiate(
         first_head = batch * (dq.shape[0] // queries.shape[0]) + head
         changing = change_of_head(Change(*change), of_heads, slopes, first_head)
         if opens:
-            head_sums[:] = _ZERO
-            sums[2][:] = _ZERO
+            head_sums[:], sums[2][:] = _ZERO, _ZERO
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             n_lanes = items[item, 3] * n_rows
