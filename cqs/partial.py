@@ -12,7 +12,9 @@ from cqs.backend.cuda import arrays_device
 from cqs.cuda import merge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import dtype_name
+from cqs.schedule.memory import MERGE_ROWS
 from cqs.schedule.scratch import MERGE_BLOCK
+from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Namespace
 
 __all__ = ["LogSum", "Merge", "Partial", "copy_into", "log_sum", "merge", "merge_into", "merge_weights", "two_sum"]
@@ -147,6 +149,18 @@ def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial
         for total, part in zip(totals, parts, strict=True):
             merge_rows(total.out, total.lse, part.out, part.lse)
         return
+    if sum(prod(part.lse.shape) for part in parts) <= MERGE_ROWS:
+        _merge_together(xp, totals, parts)
+        return
+    for total, part in zip(totals, parts, strict=True):
+        *heads, n_rows = part.lse.shape
+        for cut in even_cuts(n_rows, max(MERGE_ROWS // max(prod(heads), 1), 1)):
+            rows = slice(cut.start, cut.stop)
+            _merge_together(xp, [total.at(..., rows)], [part.at(..., rows)])
+
+
+def _merge_together(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial]) -> None:
+    """Do what `merge_into` does, with the weights of all rows at once."""
     weight_totals, weight_parts, merged = merge_weights(xp, *(_side_by_side(xp, x) for x in (totals, parts)))
     first = 0
     for total, part in zip(totals, parts, strict=True):

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.masks import Blocks, Dense, KeyLengths, Predicate
+from cqs.masks import Blocks, Dense, KeyLengths, Predicate, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.masks.runs import merged, runs_around
 from cqs.testing import assert_exact
@@ -95,3 +95,14 @@ def test_padding_is_recognised_by_all_of_its_keys() -> None:
     assert padding_of(~seen) == ~KeyLengths([S - 9, 70_000])
     seen[0, [-1, -12]] = True, False
     assert padding_of(seen) is None
+
+
+@pytest.mark.parametrize("kernel", ["numpy", "blockwise"])
+def test_many_rows_are_merged_a_part_at_a_time(kernel: str, tmp_path: Path) -> None:
+    options = {"workers": 3, "mask": SlidingWindow(3), "kernel": kernel, "memory": 64 * MIB}
+    plan, peak = measured(
+        Call(((40, 9000, 1), (1, 9000, 1), (1, 9000, 1)), "float32", False, "given", options), tmp_path
+    )
+    assert peak <= plan.projected_bytes
+    q, k = (np.random.default_rng(n).standard_normal((3, n, 2), dtype=np.float32) for n in (50_000, 9))
+    assert_exact(cqs.attention(q, k, k, workers=2, strategy="tree", kernel=kernel), q, k, k)

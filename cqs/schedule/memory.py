@@ -11,6 +11,7 @@ from cqs.schedule.sizes import TaskSizes
 from cqs.units import format_bytes
 
 __all__ = [
+    "MERGE_ROWS",
     "SINK_ROWS",
     "UNSEEN_BYTES",
     "WRITE_BYTES",
@@ -27,6 +28,7 @@ _KEPT_TILES, _TILE_BYTES = 4096, 100  # tiles in the cached tasks of a plan with
 WRITE_BYTES = 1 << 20  # part of the output that is converted and written at a time
 UNSEEN_BYTES = 128 << 10  # block of rows that see no key; small enough to be covered by _BASE_BYTES
 SINK_ROWS = 1 << 14  # rows, over all heads, that sink logits are added to at a time on a CPU
+MERGE_ROWS = 1 << 16  # the same for merging
 _MERGE_VECTORS = 15  # temporary numbers per row of a merge on a CPU
 _DEVICE_BASE_BYTES = 2 << 20  # alignment of arrays to 512 bytes, and fragmentation of the memory pool
 _SHARE_FOR_SLOTS = 0.9  # share of the unplanned memory that slots may use; their sizes are rounded up
@@ -247,14 +249,15 @@ def _sums_bytes(p: AttentionProblem, setting: Setting, call: _Call, sizes: TaskS
 
 
 def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain, rows_pending: int) -> int:
-    """Return the temporary memory of a merge: weights of all its rows and products of one block. On a GPU, none."""
+    """Return the temporary memory of a merge: weights of some of its rows and products of one block. On a GPU, none."""
     merged = sizes.bundle_rows if setting.is_spilled else sizes.query_rows  # sums in a file are merged group by group
     rows = sizes.call_rows if grain.is_streamed else merged if rows_pending else 0
     step = sizes.call_rows * call.row_bytes if grain.is_streamed else 0  # result for one part of the keys
     if setting.is_for_gpu:
         return step
     products = 2 * min(MERGE_BLOCK * call.wide, rows * call.row_bytes)
-    return products + step + _MERGE_VECTORS * rows * call.shape.n_heads * call.wide
+    n_heads = call.shape.n_heads
+    return products + step + _MERGE_VECTORS * min(rows * n_heads, max(MERGE_ROWS, n_heads)) * call.wide
 
 
 def _sinks_bytes(p: AttentionProblem, setting: Setting, call: _Call) -> int:
