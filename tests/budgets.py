@@ -1,6 +1,7 @@
 """Random calls under a memory budget, drawn by hypothesis, and functions to measure their memory."""
 
 import gc
+import tempfile
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,9 +15,11 @@ from allocations import traced
 from hypothesis import assume
 from hypothesis import strategies as st
 from problems import cut
+from systems import IS_WINDOWS  # which cannot remove the file of a memory map
 
 import cqs
 from cqs.engines import ExecutorEngine, LocalEngine
+from cqs.errors import BudgetError
 from cqs.masks import Causal, Documents, KeyLengths, Mask, PrefixLM, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 
@@ -72,6 +75,17 @@ def measured(call: Call, directory: Path, **more: Any) -> tuple[cqs.Plan, int]:
     with tracing():
         cqs.attention(*inputs, **options, **more)
         return plan, tracemalloc.get_traced_memory()[1]
+
+
+def holds_what_it_says(call: Call) -> None:
+    """Assert that the peak is at most the projection, and that at most the budget, unless the call is refused."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=IS_WINDOWS) as directory:
+        try:
+            plan, peak = measured(call, Path(directory))
+        except BudgetError:
+            assume(False)
+    assert peak <= plan.projected_bytes, plan.footprint
+    assert plan.projected_bytes <= call.options["memory"]
 
 
 @contextmanager

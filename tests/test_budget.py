@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from budgets import MIB, Call, calls, filling_calls, measured
+from budgets import MIB, Call, calls, filling_calls, holds_what_it_says, measured
 from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
 from systems import IS_WINDOWS  # which cannot remove the file of a memory map
@@ -30,16 +30,6 @@ def libraries_are_loaded() -> None:
     """Import the modules that are loaded lazily, so that they are not counted as memory of a call."""
     x = np.zeros((1, 10, 4), np.float32)
     cqs.attention(x, x, x, memory="16 MiB", mask=SlidingWindow(2) & Causal())
-
-
-def holds_what_it_says(call: Call) -> None:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=IS_WINDOWS) as directory:
-        try:
-            plan, peak = measured(call, Path(directory))
-        except BudgetError:
-            assume(False)
-    assert peak <= plan.projected_bytes, plan.footprint
-    assert plan.projected_bytes <= call.options["memory"]
 
 
 @given(call=calls(most_scores=1e7))

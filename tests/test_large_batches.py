@@ -1,6 +1,5 @@
 """Batches of many short sequences under a memory budget, whose tasks have some of the entries each."""
 
-import tempfile
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,12 +14,11 @@ import array_api_strict
 import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
 import numpy as np
 import pytest
-from budgets import MIB, Call, measured, tracing
+from budgets import MIB, Call, holds_what_it_says, tracing
 from fake_cupy import Machine
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 from problems import ON_NUMPY, dout_for
-from systems import IS_WINDOWS  # which cannot remove the file of a memory map
 
 import cqs
 from cqs.errors import BudgetError
@@ -188,12 +186,7 @@ def code_is_loaded() -> None:
 @given(call=large_batches())
 @settings(max_examples=settings().max_examples // 4, phases=[Phase.generate])
 def test_the_budget_holds(call: Call) -> None:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=IS_WINDOWS) as directory:
-        try:
-            plan, peak = measured(call, Path(directory))
-        except BudgetError:
-            assume(False)
-    assert peak <= plan.projected_bytes <= call.options["memory"], plan
+    holds_what_it_says(call)
 
 
 @pytest.mark.usefixtures("code_is_loaded")
