@@ -66,6 +66,11 @@ class Partial:
         rest = None if self.rest is None else self.rest[index]
         return type(self)(self.out[(*index, _ALL)], self.lse[index], rest)
 
+    def row_cuts(self, most: int) -> list[slice]:
+        """Cut the queries into parts that have at most `most` rows over all heads, or a single query."""
+        *heads, n_queries = self.lse.shape
+        return [slice(cut.start, cut.stop) for cut in even_cuts(n_queries, max(most // max(prod(heads), 1), 1))]
+
     def on_host(self) -> Self:
         """Return it as writable NumPy arrays."""
         arrays = (on_host(x) for x in (self.out, self.lse, self.rest) if x is not None)
@@ -153,9 +158,7 @@ def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial
         _merge_together(xp, totals, parts)
         return
     for total, part in zip(totals, parts, strict=True):
-        *heads, n_rows = part.lse.shape
-        for cut in even_cuts(n_rows, max(MERGE_ROWS // max(prod(heads), 1), 1)):
-            rows = slice(cut.start, cut.stop)
+        for rows in part.row_cuts(MERGE_ROWS):
             _merge_together(xp, [total.at(..., rows)], [part.at(..., rows)])
 
 

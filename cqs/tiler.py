@@ -275,9 +275,8 @@ class Tiler:
 
 def _add_sinks(xp: Namespace, partial: Partial, logits: Array) -> None:
     """Add the sink logits to each softmax, in place; on a CPU to some rows at a time, which saves memory."""
-    *heads, n_rows = partial.lse.shape
-    for rows in even_cuts(n_rows, max(n_rows if is_cupy(xp) else SINK_ROWS // max(prod(heads), 1), 1)):
-        _add_sinks_at_once(xp, partial.at(..., slice(rows.start, rows.stop)), logits)
+    for rows in [slice(None)] if is_cupy(xp) else partial.row_cuts(SINK_ROWS):
+        _add_sinks_at_once(xp, partial.at(..., rows), logits)
 
 
 def _add_sinks_at_once(xp: Namespace, partial: Partial, logits: Array) -> None:
