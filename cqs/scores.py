@@ -20,6 +20,7 @@ from cqs.checks import as_index, broadcasts, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.masks.conversion import is_causal_bias
 from cqs.masks.entries import Entries, check_broadcast, entries, entry, shape_of
+from cqs.pickling import reduce_compactly
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
 from cqs.score_mod_gradients import VJP, CapturedSums, vjp_of
@@ -193,6 +194,8 @@ class Scores:
     heads: tuple[int, ...] = ()
     n_queries: int = 0
     captured: CapturedSums | None = None
+
+    __reduce__ = reduce_compactly
 
     @classmethod
     def of(

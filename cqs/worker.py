@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -17,7 +18,8 @@ from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Grain, Plan, Task, Tile
 from cqs.scores import Scores
-from cqs.sources import Input, InputSource, Source
+from cqs.sources import ArraySource, Input, InputSource, Source
+from cqs.sources.excerpts import source_of_task
 
 __all__ = ["TaskResult", "Worker"]
 
@@ -140,8 +142,6 @@ class Worker:
         MemoryError
             If there is not enough memory for one query and one key.
         """
-        if not isinstance(task, Task):
-            raise OptionError.of("task", "be a `Task`", type(task).__name__, "take one of a plan, as in `plan.task(0)`")
         self._check_task(task)
         listening = task_events(task.index, self.emit, self.records)
         with listening as (emit, events), plain_arithmetic(), single_threaded_blas():  # whatever the caller's settings
@@ -149,8 +149,32 @@ class Worker:
             partials = computation.partials(task, feed or Direct(self.source, emit))
         return TaskResult(task, partials, tuple(events), self.scores is not None, self._signature)
 
+    def for_task(self, task: Task) -> Self:
+        """Return a worker that has only the queries, keys and values of one task, to be sent to another process.
+
+        Its arrays are views, and a pickle of it has about 1/sqrt(W) of their bytes. This applies to NumPy arrays. Other
+        inputs, sources of your own, masks and biases stay as they are. The new worker also runs the parts that
+        `cqs.divide` makes of the task, and raises an `OptionError` if it is asked for other tokens.
+
+        Examples
+        --------
+        >>> import pickle, numpy as np, cqs
+        >>> q, k, v = np.zeros((3, 8, 3100, 64), np.float32)
+        >>> plan = cqs.plan(q, k, v, workers=31)  # a task has 6 of 31 groups
+        >>> worker = cqs.Worker.of(plan, cqs.ArraySource(q, k, v))
+        >>> round(len(pickle.dumps(worker.for_task(plan.task(0)))) / len(pickle.dumps(worker)), 2)
+        0.19
+        """
+        self._check_task(task)
+        worker = copy(self)  # `replace` would describe the mask again
+        if type(self.source) is InputSource or type(self.source) is ArraySource:  # a subclass may read in other ways
+            object.__setattr__(worker, "source", source_of_task(self.source, task))
+        return worker
+
     def _check_task(self, task: Task) -> None:
-        """Refuse a task that needs tokens which the problem does not have."""
+        """Refuse what is not a task, and a task that needs tokens which the problem does not have."""
+        if not isinstance(task, Task):
+            raise OptionError.of("task", "be a `Task`", type(task).__name__, "take one of a plan, as in `plan.task(0)`")
         sizes = self.problem.n_queries, self.problem.n_keys
         ends = [(bundle.strips[-1].query.stop, bundle.keys[-1].stop) for bundle in task.bundles]
         if any(end[0] > sizes[0] or end[1] > sizes[1] for end in ends):

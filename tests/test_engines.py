@@ -245,6 +245,9 @@ def test_a_task_may_use_several_threads_of_an_executor() -> None:
     class Spy:
         emit = None
 
+        def for_task(self, task: Task) -> "Spy":
+            return self
+
         def run(self, task: Task, threads: int = 1) -> TaskResult:
             used.append(threads)
             return TaskResult(task, ())

@@ -7,8 +7,9 @@ from cqs.backward.kernel import QueryRows
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.kernels import KeyChunk
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.schedule import Group, HeadBlock
+from cqs.schedule import Group, HeadBlock, Task
 from cqs.sources import Input, InputSource
+from cqs.sources.excerpts import rows_of_task, source_of_task
 from cqs.types import Array, Namespace
 
 __all__ = ["GradientSource", "check_dlse", "defined_dlse"]
@@ -85,3 +86,9 @@ class GradientSource:
     def keys(self, group: Group, heads: HeadBlock | None = None) -> KeyChunk:
         """Return some keys and values."""
         return self.inputs.keys(group, heads)
+
+    def for_task(self, task: Task) -> "GradientSource":
+        """Return a source with only what a task reads."""
+        out, dout, lse = (rows_of_task(x, task) for x in (self.out, self.dout, self.lse))
+        dlse, rest = (None if x is None else rows_of_task(x, task) for x in (self.dlse, self.rest))
+        return GradientSource(self.problem, source_of_task(self.inputs, task), out, dout, lse, dlse, rest)

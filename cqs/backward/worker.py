@@ -1,8 +1,9 @@
 """The worker of the backward pass: it computes the contribution of a task's pairs to the gradients."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
+from typing import Self
 
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
@@ -118,6 +119,10 @@ class GradientWorker:
         of_keys = tuple(sums[group] for group in task.key_groups)
         captured = () if scores is None or scores.captured is None else tuple(scores.captured.total())
         return GradientResult(task, tuple(queries), of_keys, tuple(events), tuple(of_bias), captured)
+
+    def for_task(self, task: Task) -> Self:
+        """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
+        return replace(self, source=self.source.for_task(task))
 
     def _bundle(
         self,

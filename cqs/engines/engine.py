@@ -111,7 +111,7 @@ class LocalEngine:
 class ExecutorEngine:
     """Engine that submits tasks to any `concurrent.futures.Executor`: processes, Dask's `Client.get_executor()`, MPI.
 
-    If the executor runs tasks in other processes, the worker and its arrays are pickled with each task.
+    If the executor runs tasks in other processes, each is pickled with the tokens that it reads; see `Worker.for_task`.
 
     Parameters
     ----------
@@ -157,7 +157,8 @@ class ExecutorEngine:
 
         try:
             for i in range(len(plan)) if tasks is None else tasks:
-                pending.append(self.executor.submit(sent.run, plan.task(i), self.threads))
+                task = plan.task(i)
+                pending.append(self.executor.submit(sent.for_task(task).run, task, self.threads))
                 while len(pending) >= self._most_in_flight(plan.setting):
                     pass_on()
             while pending:

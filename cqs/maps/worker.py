@@ -1,9 +1,10 @@
 """The worker of a map: it sums the weights of a task's tiles over the bins of their tokens."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from math import prod
+from typing import Self
 
 import numpy as np
 
@@ -19,6 +20,7 @@ from cqs.schedule import Bundle, Grain, Group, Task
 from cqs.schedule.task import even_cuts
 from cqs.scores import Scores
 from cqs.sources import Input
+from cqs.sources.excerpts import keys_of_task, rows_of_task
 from cqs.types import Array, Integers
 
 __all__ = ["MapResult", "MapWorker"]
@@ -110,6 +112,12 @@ class MapWorker:
             for bundle in task.bundles:
                 self._bundle(bundle, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
         return MapResult(task, rows, columns, sums, tuple(events))
+
+    def for_task(self, task: Task) -> Self:
+        """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
+        q, lse = (rows_of_task(x, task) for x in (self.q, self.lse))
+        rest = None if self.rest is None else rows_of_task(self.rest, task)
+        return replace(self, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
 
     def _bundle(
         self, bundle: Bundle, keys: list[Array], task_bins: tuple[Integers, Integers], sums: Sums, threads: int

@@ -15,6 +15,7 @@ from cqs.checks import broadcasts
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
 from cqs.masks.padding import padding_of
+from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
 __all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array"]
@@ -37,6 +38,8 @@ class Dense(EvaluatedMask):
     """
 
     array: npt.NDArray[np.bool_]
+
+    __reduce__ = reduce_compactly
 
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"

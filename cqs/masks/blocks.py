@@ -13,6 +13,7 @@ from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
 from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
 from cqs.masks.runs import gap_to_close, runs_around
+from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
 __all__ = ["Blocks"]
@@ -54,6 +55,8 @@ class Blocks(Mask):
     size: int | tuple[int, int]  # a pair after initialisation
     _turns: npt.NDArray[np.int32] = field(init=False, repr=False)  # see `_turns_of`
     _is_ragged: bool = field(init=False, repr=False)
+
+    __reduce__ = reduce_compactly
 
     def __post_init__(self) -> None:
         remedy = "compare numbers to make it, as in `top_blocks > 0`"

@@ -7,6 +7,7 @@ from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import can_replace, dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
 from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.output import steps
 from cqs.types import Array, DType, HeadIndex
@@ -22,6 +23,8 @@ class ArrayInput:
 
     is_staged: bool = field(default=False, init=False)
     read_bytes: int = field(default=0, init=False)
+
+    __reduce__ = reduce_compactly
 
     @property
     def shape(self) -> tuple[int, ...]:

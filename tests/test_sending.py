@@ -1,0 +1,130 @@
+"""What an executor sends to other processes: the tokens that a task reads, and no copies along broadcast axes."""
+
+import pickle
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from problems import ON_NUMPY
+
+import cqs
+from cqs.engines import LocalEngine
+from cqs.errors import OptionError
+from cqs.masks import Blocks, Causal, Documents, SlidingWindow
+
+N = 620
+OF_OBJECTS = 5000  # bytes of a pickled task and worker, without their arrays
+
+
+class Pickling(Executor):
+    """An executor that computes copies of what it is given, and notes their sizes."""
+
+    def __init__(self) -> None:
+        self.sizes: list[int] = []
+
+    def submit(self, fn, /, *args) -> Future:
+        sent, future = pickle.dumps((fn, args)), Future()
+        self.sizes.append(len(sent))
+        fn, args = pickle.loads(sent)
+        future.set_result(fn(*args))
+        return future
+
+
+def inputs() -> np.ndarray:
+    return np.random.default_rng(0).standard_normal((3, 2, 4, N, 32), dtype=np.float32)
+
+
+def sent_by(function: Callable[..., Any], *arrays: Any, **options: Any) -> list[int]:
+    """Return the bytes that each task is sent with, having checked that it gives the same bits as in this process."""
+    executor = Pickling()
+    there, here = (function(*arrays, **options, engine=engine) for engine in (executor, LocalEngine(1)))
+    assert np.array_equal(there, here)
+    return executor.sizes
+
+
+def test_a_task_is_sent_with_its_quorum_alone() -> None:
+    x = inputs()
+    assert max(sent_by(cqs.attention, *x, workers=31)) <= x.nbytes * 6 / 31 + OF_OBJECTS
+
+
+def test_so_is_a_task_of_a_job(tmp_path: Path) -> None:
+    x, executor = inputs(), Pickling()
+    out = cqs.attention(*x, workers=31, job=tmp_path / "job", engine=executor)
+    assert np.array_equal(out, cqs.attention(*x, workers=31))
+    assert max(executor.sizes) <= x.nbytes * 6 / 31 + 2 * OF_OBJECTS
+
+
+@pytest.mark.parametrize("bias", [None, np.full((1, 1), -1e5, np.float32)], ids=["plain", "with rounded lse"])
+def test_so_is_a_task_of_gradients_and_of_a_map(bias: np.ndarray | None) -> None:
+    q, k, v = inputs()
+    out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    arrays = np.ones_like(out), q, k, v, out, lse
+    sizes = sent_by(cqs.attention_backward, *arrays, dlse=np.ones_like(lse), bias=bias, workers=31)
+    assert max(sizes[-31:]) <= (5 * q.nbytes + 3 * lse.nbytes) * 6 / 31 + 2 * OF_OBJECTS
+    sizes = sent_by(cqs.attention_map, q, k, lse, rows=4, columns=4, bias=bias, workers=31)
+    assert max(sizes[-31:]) <= (2 * q.nbytes + 2 * lse.nbytes) * 6 / 31 + 2 * OF_OBJECTS
+
+
+@pytest.mark.parametrize("strategy", ["cqs", "tiles", "ring", "tree"])
+@pytest.mark.parametrize("mask", [None, SlidingWindow(50), Documents([400, 20, 200]) & Causal()], ids=str)
+def test_a_task_is_sent_with_what_its_plan_says_that_it_holds(strategy: str, mask: Any) -> None:
+    x, options = inputs(), {"workers": 13, "strategy": strategy, "mask": mask}
+    plan = cqs.plan(*x, **options)
+    for size, task in zip(sent_by(cqs.attention, *x, **options), plan.tasks(), strict=True):
+        assert 0 < size - plan.held_bytes(task) <= OF_OBJECTS
+
+
+def test_a_task_of_some_heads_is_sent_without_the_others() -> None:
+    x, executor = inputs(), Pickling()
+    options: dict[str, Any] = {"workers": 1, "memory": "2.5 MiB", "engine": executor}
+    plan = cqs.plan(*x, **options)
+    cqs.testing.assert_exact(cqs.attention(*x, **options), *x)
+    assert len(plan) > 1
+    assert sum(executor.sizes) <= x.nbytes + len(plan) * OF_OBJECTS
+
+
+KEYS = np.random.default_rng(0).random((1, N)) < 0.8
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mask": KEYS},
+        {"mask": KEYS.T & Causal()},
+        {"mask": Blocks(KEYS, size=1)},
+        {"bias": np.broadcast_to(KEYS.astype(np.float32), (2, 4, N, N))},
+    ],
+    ids=["keys", "queries", "blocks", "bias"],
+)
+def test_masks_and_biases_are_not_expanded(options: dict[str, Any]) -> None:
+    x = inputs()
+    assert max(sent_by(cqs.attention, *x, workers=31, **options)) <= x.nbytes * 6 / 31 + 2 * OF_OBJECTS
+
+
+def test_keys_that_batch_entries_and_heads_share_are_sent_once() -> None:
+    q, k, v = inputs()
+    shared = [np.broadcast_to(x[0, 0], x.shape) for x in (k, v)]
+    assert max(sent_by(cqs.attention, q, *shared, workers=31)) <= 1.25 * q.nbytes * 6 / 31 + OF_OBJECTS
+
+
+@pytest.mark.parametrize("kernel", ON_NUMPY)
+@pytest.mark.parametrize("order", [(3, 2, 1, 0), (0, 2, 1, 3), (0, 1, 3, 2)], ids=str)
+def test_arrays_of_any_layout_give_the_same_bits_in_another_process(kernel: str, order: tuple[int, ...]) -> None:
+    x = [x.transpose(order).copy().transpose(order) for x in inputs()]
+    sent_by(cqs.attention, *x, workers=7, kernel=kernel)
+
+
+def test_the_worker_of_a_task_runs_its_parts_and_refuses_other_tasks() -> None:
+    x = inputs()
+    plan = cqs.plan(*x, workers=7)
+    worker, task = cqs.Worker.of(plan, cqs.ArraySource(*x)), plan.task(0)
+    for part in cqs.divide(task, 3):
+        results = [w.run(part).partials for w in (worker, worker.for_task(task))]
+        assert all(np.array_equal(a.out, b.out) for a, b in zip(*results, strict=True))
+    with pytest.raises(OptionError, match=r"`task` must be the one that `for_task` has made this worker for, got"):
+        worker.for_task(task).run(plan.task(1))
+    with pytest.raises(OptionError, match=r"`task` must be a `Task`, got int"):
+        worker.for_task(0)  # type: ignore[arg-type]
