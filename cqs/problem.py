@@ -14,7 +14,7 @@ from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import And, Causal, Documents, Mask, NoMask, Not, Or, is_json, mask_from_dict
 from cqs.masks.algebra import outline_of
-from cqs.masks.conversion import as_mask, check_causal_bias
+from cqs.masks.conversion import as_mask
 from cqs.types import Array, DType
 from cqs.units import shortened
 
@@ -120,7 +120,7 @@ class AttentionProblem:
             value_width=E,
             dtype=dtypes["q"],
             scale=_checked_scale(scale, D),
-            mask=_checked_mask(mask, is_causal, T, S).bind(tuple(batch), H, T, S),
+            mask=_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S),
         )
 
     @property
@@ -311,7 +311,7 @@ def _checked_scale(scale: float | None, D: int) -> float:
     return number
 
 
-def _checked_mask(mask: Mask | Array | None, is_causal: bool, T: int, S: int) -> Mask:
+def _checked_mask(mask: Mask | Array | None, is_causal: bool) -> Mask:
     is_causal = true_or_false("is_causal", is_causal, "for an offset use `mask=Causal(offset)`")
     if mask is None:
         return Causal() if is_causal else NoMask()
@@ -321,5 +321,4 @@ def _checked_mask(mask: Mask | Array | None, is_causal: bool, T: int, S: int) ->
             remedy = "give `is_causal=True` to `Documents`, and leave it out here"
         got = repr(mask) if isinstance(mask, Mask) else f"a {type(mask).__name__}"
         raise OptionError.of("mask", "be left out when `is_causal=True`", got, remedy)
-    check_causal_bias(mask, T, S)
     return as_mask("mask", mask)

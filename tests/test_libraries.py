@@ -227,9 +227,11 @@ def test_causal_masks_of_torch_are_rules(variant: str) -> None:
         torch.testing.assert_close(call(q, k, v, mask=mask), expected)
         with pytest.raises(OptionError, match="`bias` must be numbers to add, got a causal mask of PyTorch; give it"):
             call(q, k, v, bias=mask)
-        if variant == "causal_lower_right":
+        combined = cqs.masks.SlidingWindow(99, 99) & mask
+        torch.testing.assert_close(call(q, k, v, mask=combined), expected)
+        for wrong in (mask, combined) if variant == "causal_lower_right" else ():
             with pytest.raises(cqs.errors.ShapeError, match="made for 19 queries and 50 keys, got one for 20 and 50"):
-                call(q[:, 1:], k, v, mask=mask)
+                call(q[:, 1:], k, v, mask=wrong)
 
 
 def test_jax_keeps_a_scale_whose_array_changes_before_the_backward_pass() -> None:

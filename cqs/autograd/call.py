@@ -13,7 +13,7 @@ from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.masks import Mask
-from cqs.masks.conversion import as_mask, check_causal_bias, is_causal_bias
+from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
@@ -140,7 +140,6 @@ def attention(
 
     q, k, v = in_autocast(q, k, v)
     problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
-    check_causal_bias(mask, problem.n_queries, problem.n_keys)
     seed = _checked_seed(dropout_p, seed)
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
     uses = None

@@ -14,7 +14,7 @@ from cqs.masks.blocks import Blocks
 from cqs.masks.mask import Mask
 from cqs.types import Booleans
 
-__all__ = ["as_mask", "check_causal_bias", "is_causal_bias"]
+__all__ = ["as_mask", "is_causal_bias"]
 
 _EXAMPLES = {
     "Blocks": "Blocks(layout, size=128)",
@@ -38,8 +38,8 @@ def as_mask(name: str, value: Any) -> Mask:
     if isinstance(value, Mask):
         return value
     if is_causal_bias(value):
-        is_at_bottom_right = value.variant.name == "LOWER_RIGHT"
-        return Causal(value.seq_len_kv - value.seq_len_q if is_at_bottom_right else 0)
+        T, S = value.seq_len_q, value.seq_len_kv
+        return _LowerRight(S - T, (T, S)) if value.variant.name == "LOWER_RIGHT" else Causal()
     if callable(getattr(value, "mask_mod", None)):
         return _of_block_mask(value)
     if isinstance(value, type) and issubclass(value, Mask):
@@ -60,13 +60,18 @@ def is_causal_bias(value: Any) -> bool:
     return type(value).__module__ == "torch.nn.attention.bias"
 
 
-def check_causal_bias(mask: Any, n_queries: int, n_keys: int) -> None:
-    """Refuse a `causal_lower_right` of PyTorch that was made for other lengths, and so has another diagonal."""
-    is_lower_right = is_causal_bias(mask) and mask.variant.name == "LOWER_RIGHT"
-    if is_lower_right and mask.seq_len_kv - mask.seq_len_q != n_keys - n_queries:
-        rule = f"be made for {n_queries} queries and {n_keys} keys"
-        got = f"one for {mask.seq_len_q} and {mask.seq_len_kv}"
-        raise ShapeError.of("mask", rule, got, "make it again, or give `cqs.masks.Causal(offset)`")
+@dataclass(frozen=True, slots=True)
+class _LowerRight(Causal):
+    """PyTorch's `causal_lower_right` for a number of queries and of keys."""
+
+    lengths: tuple[int, int] = (0, 0)
+
+    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
+        """Return plain `Causal`, or raise a `ShapeError` if these lengths have another diagonal."""
+        if self.offset != n_keys - n_queries:
+            rule, got = f"be made for {n_queries} queries and {n_keys} keys", "one for {} and {}".format(*self.lengths)
+            raise ShapeError.of("mask", rule, got, "make it again, or give `cqs.masks.Causal(offset)`")
+        return Causal(self.offset)
 
 
 def _of_block_mask(mask: Any) -> Mask:
