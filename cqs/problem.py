@@ -164,6 +164,11 @@ class AttentionProblem:
         return self.mask.count(range(self.n_queries), range(self.n_keys))
 
     @property
+    def pairs_unit(self) -> str:
+        """What `n_pairs` counts, in words."""
+        return "pairs a head" if math.prod(self.mask.lead) <= 1 else "pairs, summed over masks"
+
+    @property
     def signature(self) -> str:
         """A short text that differs between problems, and is the same in every process.
 

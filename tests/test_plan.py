@@ -367,3 +367,15 @@ def test_a_plan_may_have_more_pairs_than_int64_counts() -> None:
     n = 2 * 10**10
     plan = cqs.plan(*[(1, n, 64)] * 3, workers=8, mask=Documents([n // 2, n // 2]))
     assert sum(plan.loads()) == plan.problem.n_pairs == n * n // 2
+
+
+@pytest.mark.parametrize("grain", [Grain(kv_heads=1), Grain(kv_heads=2, entries=3)], ids=["heads", "entries"])
+@pytest.mark.parametrize("lead", [(4, 1), (1, 2), (4, 2)])
+def test_the_load_of_a_task_counts_only_the_masks_of_its_heads(grain: Grain, lead: tuple[int, int]) -> None:
+    seen = np.random.default_rng(0).random((*lead, 70, 70)) < 0.5
+    plan = Plan(cqs.plan(*[(4, 2, 70, 8)] * 3, mask=seen).problem, "cqs", 7, (0, 1, 3), grain)
+    for task in plan.tasks():
+        own = seen[tuple(i if n > 1 else 0 for i, n in zip(task.heads.of_queries, lead, strict=True))]
+        tiles = (own[..., t.query.start : t.query.stop, t.key.start : t.key.stop] for t in task.tiles)
+        assert plan.load(task) == sum(map(np.count_nonzero, tiles))
+    assert "pairs, summed over masks" in str(plan)

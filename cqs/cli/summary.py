@@ -92,8 +92,8 @@ def plan_rows(plan: Plan, summary: LoadSummary) -> list[tuple[str, str]]:
     return [
         ("problem", f"{shapes}, {p.dtype}{mask}"),
         ("cut", cut_of(plan)),
-        ("work", f"{format_count(p.flops(p.n_pairs))}FLOP, {p.n_pairs:,} pairs a head"),
-        ("a task computes", _range(s.least_pairs, s.most_pairs) + " pairs a head" + counted),
+        ("work", f"{format_count(p.flops(p.n_pairs))}FLOP, {p.n_pairs:,} {p.pairs_unit}"),
+        ("a task computes", f"{_range(s.least_pairs, s.most_pairs)} {p.pairs_unit}{counted}"),
         ("a task reads", f"{format_bytes(s.held_bytes)} at most{share}"),
         ("a task returns", f"{format_bytes(s.partial_bytes)} at most"),
         ("memory", f"{format_bytes(plan.projected_bytes)} at most: {plan.footprint}"),

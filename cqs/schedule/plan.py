@@ -4,12 +4,14 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
+from itertools import product
 from math import prod
 from typing import Any, Self
 
 from cqs.caching import lazy_property
 from cqs.checks import whole_number
 from cqs.errors import CQSError, OptionError
+from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.quorum import DifferenceCover
 from cqs.schedule.bundling import bundled_rows, bundles_of
@@ -20,7 +22,7 @@ from cqs.schedule.memory import cached_tasks
 from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, head_block, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes, counted_sizes
-from cqs.schedule.task import Bundle, PlannedRead, Task, reads
+from cqs.schedule.task import Bundle, HeadBlock, PlannedRead, Task, reads
 from cqs.schedule.traffic import TaskReads, counted_reads, estimated_reads
 from cqs.units import format_bytes, format_count, plural, shortened
 
@@ -112,12 +114,14 @@ class Plan(Projection):
         return self._layout.completed_rows(i % self.workers)
 
     def load(self, task: Task) -> int:
-        """Return the number of visible pairs that a task computes, for one head, or over all heads if masks differ."""
-        count = self.problem.mask.count
-        return sum(count(tile.query.tokens, tile.key.tokens) for tile in task.tiles)
+        """Return the number of visible pairs that a task computes, for one head, or summed over its different masks."""
+        if not isinstance(task, Task):
+            raise OptionError.of("task", "be a `Task`", type(task).__name__, "as in `plan.load(plan.task(0))`")
+        masks, tiles = _masks_of(self.problem.mask, task.heads), task.tiles
+        return sum(mask.count(tile.query.tokens, tile.key.tokens) for mask in masks for tile in tiles)
 
     def loads(self) -> list[int]:
-        """Return the `load` of every task. For each block of heads they add up to `problem.n_pairs`."""
+        """Return the `load` of every task. If tasks have all heads, the loads add up to `problem.n_pairs`."""
         return [self.load(task) for task in self.tasks()]
 
     def held_bytes(self, task: Task) -> int:
@@ -175,7 +179,7 @@ class Plan(Projection):
         if len(self):  # there are no tasks if the batch is empty
             first_task = self.task(0)
             inputs, partials = format_bytes(self.held_bytes(first_task)), format_bytes(self.partial_bytes(first_task))
-            of_first = f"reads {inputs}, returns {partials}, {format_count(self.load(first_task))} pairs a head"
+            of_first = f"reads {inputs}, returns {partials}, {format_count(self.load(first_task))} {p.pairs_unit}"
         blocks = n_head_blocks(p, self.grain)
         mask = shortened(str(p.mask))
         of_heads = f" for each of {blocks} blocks of {self.grain.divides}" if blocks > 1 else ""
@@ -184,7 +188,7 @@ class Plan(Projection):
                 f"Plan: {plural(self.workers, 'task')}{of_heads}, {self._cut()}",
                 f"  problem   q {(*p.batch, p.n_heads, p.n_queries, p.width)}, "
                 f"k {(*p.batch, p.n_kv_heads, p.n_keys, p.width)}, E = {p.value_width}, {p.dtype}, {mask}",
-                f"  work      {format_count(p.flops(p.n_pairs))}FLOP over {format_count(p.n_pairs)} pairs a head",
+                f"  work      {format_count(p.flops(p.n_pairs))}FLOP over {format_count(p.n_pairs)} {p.pairs_unit}",
                 *([f"  task 0    {of_first}"] if of_first else []),
                 f"  memory    {format_bytes(self.projected_bytes)}: {self.footprint}",
                 *([f"  kernel    {self.computed_by}"] if self.computed_by else []),
@@ -249,3 +253,12 @@ class Plan(Projection):
         return {"tiles": "grid of equal rectangles", "ring": "ring of key groups", "tree": "tree over key groups"}[
             self.strategy
         ]
+
+
+def _masks_of(mask: Mask, heads: HeadBlock | None) -> list[Mask]:
+    """Return the different masks of a block of heads. For all heads, the mask itself stands for them."""
+    if heads is None or mask.is_shared:
+        return [mask]
+    axes = [i if isinstance(i, range) else [i] for i in (*heads.batch, heads.queries)]
+    lead = (1,) * (len(axes) - len(mask.lead)) + mask.lead
+    return list(map(mask.at, product(*(axis if n > 1 else axis[:1] for axis, n in zip(axes, lead, strict=True)))))
