@@ -5,7 +5,7 @@ import math
 import os
 import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields
 from time import perf_counter
 from types import TracebackType
@@ -133,6 +133,10 @@ class Recorder:
             self._n_events += 1
             for name, n in _counts(event):
                 self._totals[name] += n
+
+    def __iter__(self) -> Iterator[Event]:
+        """Iterate over the `events`."""
+        return iter(self.events)
 
     @property
     def events(self) -> tuple[Event, ...]:

@@ -1,8 +1,11 @@
-"""Figures show the right data: colours, labels and limits are read back from the Axes. No pixels are compared."""
+"""Figures show the right data: colours, labels and limits are read from the Axes, and thin lines from pixels."""
 
+import math
 from collections.abc import Iterator
 from enum import Enum
-from itertools import product
+from itertools import combinations, product
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -14,6 +17,7 @@ from cqs import CyclicQuorumSet, DifferenceCover, plot
 from cqs.errors import OptionError
 from cqs.masks import Causal, NoMask, SlidingWindow
 from cqs.plot.style import EMPTY, ink_on, worker_colours
+from cqs.schedule import Grain
 
 plt.switch_backend("agg")
 
@@ -297,3 +301,41 @@ def test_a_timeline_of_many_spans_and_of_none_can_be_drawn() -> None:
     assert [text.get_text() for text in ax.get_legend().get_texts()] == ["Kind.COPY", "Kind.COMPUTE"]
     assert not written(ax)  # no name fits
     assert not plot.timeline([]).patches
+
+
+def test_a_task_of_a_later_block_of_heads_is_drawn_in_the_colour_of_its_worker() -> None:
+    plan = cqs.Plan(cqs.plan(*[(4, 700, 8)] * 3).problem, "cqs", 7, (0, 1, 3), Grain(kv_heads=1))
+    ax = plot.tile_map(plan, worker=9)
+    np.testing.assert_array_equal(ax.collections[0].get_facecolor(), worker_colours(7)[[2] * 7])
+    assert ax.get_title().startswith("Tiles of task 9 of 28")
+
+
+def pixels(ax: Any) -> np.ndarray:
+    """Return the colours inside the axes, `(rows, columns, 3)`."""
+    ax.figure.canvas.draw()
+    left, bottom, right, top = np.rint(ax.get_window_extent().extents).astype(int)
+    return np.asarray(ax.figure.canvas.buffer_rgba())[::-1][bottom:top, left:right, :3].astype(int)
+
+
+@pytest.mark.parametrize("key", [0, 1, 300, 301, 302])
+def test_a_heatmap_with_more_bins_than_pixels_shows_a_single_key(key: int) -> None:
+    weights = np.full((600, 600), 1e-5)
+    weights[:, key] = 1
+    assert np.ptp(pixels(plot.attention_heatmap(weights, 600, 600))[100, :-1, 1]) > 40  # of green
+
+
+def test_a_lane_of_many_short_spans_looks_busy() -> None:
+    spans = [SimpleNamespace(lane="a", name="", kind="k", start=i, stop=i + 1) for i in range(1000)]
+    picture = pixels(plot.timeline(spans))
+    assert picture[len(picture) // 2, 3:-3, 0].max() < 128  # of red, which white has
+
+
+def test_the_lengths_of_chords_do_not_touch() -> None:
+    places = [text.get_position() for text in plot.quorum_circle(CyclicQuorumSet(31)).texts[:15]]
+    assert min(math.dist(a, b) for a, b in combinations(places, 2)) > 0.12
+
+
+@pytest.mark.parametrize("draw", [plot.ownership_matrix, plot.quorum_circle, plot.difference_table, plot.tile_map])
+def test_a_number_of_workers_is_refused_with_a_remedy(draw: Any) -> None:
+    with pytest.raises(OptionError, match=r"must be a (`Plan`|quorum set or a difference cover), got int; "):
+        draw(7)

@@ -151,7 +151,7 @@ def test_a_recorder_keeps_the_last_events_and_counts_all() -> None:
     recorder = Recorder(most=3)
     for n in range(10):
         recorder(BytesRead(task=n, start=0.0, what="keys", n_bytes=100))
-    assert [event.task for event in recorder.events] == [7, 8, 9]
+    assert [event.task for event in recorder.events] == [event.task for event in recorder] == [7, 8, 9]
     assert recorder.n_dropped == 7
     assert recorder.counters == Counters(read=1000)
     assert Counters.of(recorder.events).read == 300

@@ -11,10 +11,14 @@ from cqs.types import Array
 __all__ = ["attention_heatmap"]
 
 _DECADES = 4  # powers of ten below the largest weight that the colour scale covers
+_OF_PIXELS = 0.7  # share of the pixels of the Axes that is left beside the colour bar and labels
 
 
 def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = None) -> Any:
     """Draw an attention map as an image on a logarithmic scale; zeros, such as masked weights, are grey.
+
+    If there are more bins than pixels at the figure's size and `dpi`, neighbours are shown by their largest weight. So
+    a single key that gets much attention stays visible.
 
     Parameters
     ----------
@@ -40,12 +44,17 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
         raise ShapeError.of("weights", "have two axes, queries and keys", f"shape {weights.shape}", remedy)
     ax = axes(ax, 4.6, 4.2)
     plt = pyplot()
+    for axis, n_pixels in enumerate(ax.get_window_extent().size[::-1]):
+        n_shown = min(max(int(_OF_PIXELS * n_pixels), 1), weights.shape[axis])
+        weights = np.maximum.reduceat(weights, np.arange(n_shown) * weights.shape[axis] // n_shown, axis)
     most = weights.max() if weights.max() > 0 else 1.0
     colours = plt.colormaps["viridis"].with_extremes(bad=EMPTY)
     image = ax.imshow(
         np.ma.masked_less_equal(weights, 0), norm=plt.matplotlib.colors.LogNorm(most / 10**_DECADES, most, clip=True),
         cmap=colours, extent=(0, n_keys, n_queries, 0), aspect="auto", interpolation="nearest",
     )  # fmt: skip
+    for spine in ax.spines.values():  # which would cover the first key, often the most important one
+        spine.set_position(("outward", 2))
     ax.figure.colorbar(image, ax=ax, label="weight of a bin of keys")
     ax.set(xlabel="key", ylabel="query", title="Attention")
     return ax

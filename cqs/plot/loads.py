@@ -43,7 +43,8 @@ def load_bars(loads: Plan | npt.ArrayLike, ax: Any = None) -> Any:
     ax.legend(loc="upper right", frameon=False)
     ax.yaxis.set_major_formatter(lambda n, _: format_count(n))
     over = f": largest {values.max() / mean:.3f} times the mean" if mean else ""
-    ax.set(xlabel="worker", ylabel="visible pairs", title=f"{len(values)} loads{over}")
+    has_blocks = isinstance(loads, Plan) and len(loads) > loads.workers
+    ax.set(xlabel="task" if has_blocks else "worker", ylabel="visible pairs", title=f"{len(values)} loads{over}")
     return ax
 
 

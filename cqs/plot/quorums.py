@@ -1,6 +1,7 @@
 """Plots of difference covers, and of the quorums and tile owners derived from them."""
 
-from math import cos, pi, sin
+from itertools import combinations
+from math import cos, dist, pi, sin
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,8 @@ from cqs.quorum import CyclicQuorumSet, DifferenceCover
 __all__ = ["difference_table", "ownership_matrix", "quorum_circle"]
 
 _MOST_CHORDS = 7  # groups in a quorum; with more, chords are thin and have no labels
+_ALONG = np.array([0.5, 0.42, 0.58, 0.34, 0.66, 0.26, 0.74])  # places for a label on its chord, the best first
+_APART = 0.2  # distance at which labels do not touch, in radii
 _LEAST_AREA = 9.0  # area of a worker's tile, in points squared
 _MOST_DIFFERENCES = 24  # elements of a cover up to which differences are written into the table
 
@@ -136,6 +139,7 @@ def difference_table(cover: DifferenceCover | CyclicQuorumSet, ax: Any = None) -
     -------
     matplotlib.axes.Axes
     """
+    cover = quorums_of(cover, "cover")
     W, base = cover.modulus, np.array(cover.base)
     m = len(base)
     ax = axes(ax, 4.2, 4.4)
@@ -160,15 +164,22 @@ def difference_table(cover: DifferenceCover | CyclicQuorumSet, ax: Any = None) -
 
 
 def _draw_chords(ax: Any, groups: tuple[int, ...], W: int, colour: str, is_named: bool) -> None:
-    is_few = len(groups) <= _MOST_CHORDS
-    for number, g in enumerate(groups):
-        for h in groups[number + 1 :]:
-            (x0, y0), (x1, y1) = _place(g, W), _place(h, W)
-            ax.plot([x0, x1], [y0, y1], color=colour, lw=1.4 if is_few else 0.5, alpha=1.0 if is_few else 0.5)
-            if is_few and is_named:
-                back = {"boxstyle": "round,pad=0.15", "facecolor": "white", "edgecolor": "none"}
-                d = min(h - g, W - h + g)
-                ax.text((x0 + x1) / 2, (y0 + y1) / 2, d, ha="center", va="center", size=9, color=colour, bbox=back)
+    is_few, labels = len(groups) <= _MOST_CHORDS, list[Any]()
+    for g, h in sorted(
+        combinations(groups, 2), key=lambda pair: _length(pair[0], pair[1], W)
+    ):  # short ones have little room
+        ends = np.array([_place(g, W), _place(h, W)])
+        ax.plot(*ends.T, color=colour, lw=1.4 if is_few else 0.5, alpha=1.0 if is_few else 0.5)
+        if is_few and is_named:
+            places = ends[0] + _ALONG[:, None] * (ends[1] - ends[0])
+            labels.append(max(places, key=lambda x: min([_APART, *(dist(x, other) for other in labels)])))
+            back = {"boxstyle": "round,pad=0.15", "facecolor": "white", "edgecolor": "none"}
+            ax.text(*labels[-1], _length(g, h, W), ha="center", va="center", size=9, color=colour, bbox=back)
+
+
+def _length(g: int, h: int, W: int) -> int:
+    """Return the distance of two groups around the circle."""
+    return min((h - g) % W, (g - h) % W)
 
 
 def _place(g: float, W: int, radius: float = 1.0) -> tuple[float, float]:

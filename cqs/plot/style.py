@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 
-from cqs.errors import BackendError
+from cqs.errors import BackendError, OptionError
 from cqs.quorum import CyclicQuorumSet, DifferenceCover
 
 __all__ = ["EMPTY", "KINDS", "MOST_LABELLED", "axes", "fitting", "ink_on", "pyplot", "quorums_of", "worker_colours"]
@@ -53,6 +53,9 @@ def ink_on(colour: Any) -> str:
     return "white" if 0.2126 * red + 0.7152 * green + 0.0722 * blue < 0.179 else "black"
 
 
-def quorums_of(value: CyclicQuorumSet | DifferenceCover) -> CyclicQuorumSet:
-    """Return a quorum set as it is, and that of a cover."""
+def quorums_of(value: CyclicQuorumSet | DifferenceCover, name: str = "quorums") -> CyclicQuorumSet:
+    """Return a quorum set as it is, and that of a cover. Raise an `OptionError` for anything else."""
+    if not isinstance(value, CyclicQuorumSet | DifferenceCover):
+        remedy = "as in `CyclicQuorumSet(7)`; for a plan, `CyclicQuorumSet(plan.workers, plan.base)`"
+        raise OptionError.of(name, "be a quorum set or a difference cover", type(value).__name__, remedy)
     return CyclicQuorumSet(value.modulus, value.base) if isinstance(value, DifferenceCover) else value

@@ -4,12 +4,15 @@ from typing import Any
 
 import numpy as np
 
+from cqs.errors import OptionError
 from cqs.plot.style import EMPTY, MOST_LABELLED, axes, fitting, ink_on, pyplot, worker_colours
 from cqs.schedule import Plan
 
 __all__ = ["tile_map"]
 
 _MOST_NUMBERED = 400  # tiles that are labelled
+_DIGIT_WIDTH = 0.0025  # share of the usual width of the plot, for each point of the font
+_MOST_OBLONG = 4  # ratio of T and S up to which both axes have the same scale
 
 
 def tile_map(plan: Plan, worker: int | None = None, ax: Any = None) -> Any:
@@ -19,7 +22,7 @@ def tile_map(plan: Plan, worker: int | None = None, ax: Any = None) -> Any:
     ----------
     plan : Plan
         Plan with any mask and strategy. If tasks are also split by heads, the first block of heads is drawn. Tiles are
-        labelled with their task if there are at most 31 tasks and 400 tiles.
+        labelled with their task if there are at most 31 tasks and 400 tiles, and if they are wide enough.
     worker : int, optional
         Index of the only task to draw.
     ax : matplotlib Axes, optional
@@ -29,25 +32,24 @@ def tile_map(plan: Plan, worker: int | None = None, ax: Any = None) -> Any:
     -------
     matplotlib.axes.Axes
     """
-    ax = axes(ax, 4.2, 4.4)
-    T, S = plan.problem.n_queries, plan.problem.n_keys
-    shades = worker_colours(plan.workers)
-    placed = {
-        (tile.query.start, tile.query.stop, tile.key.start, tile.key.stop): i
-        for i in (range(plan.workers) if worker is None else (worker,))
-        for tile in plan.task(i).tiles
-    }
+    if not isinstance(plan, Plan):
+        raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "for a quorum set use `ownership_matrix`")
+    T, S, W = plan.problem.n_queries, plan.problem.n_keys, plan.workers
+    tiles = [(tile, i) for i in (range(W) if worker is None else [worker]) for tile in plan.task(i).tiles]
+    placed = {(tile.query.start, tile.query.stop, tile.key.start, tile.key.stop): i for tile, i in tiles}
+    ax, shades = axes(ax, 4.2, 4.4), worker_colours(W)
     corners = np.array([[(k0, q0), (k1, q0), (k1, q1), (k0, q1)] for q0, q1, k0, k1 in placed]).reshape(-1, 4, 2)
-    colours = shades[list(placed.values())] if placed else np.empty((0, 4))
-    is_few = plan.workers <= MOST_LABELLED and len(placed) <= _MOST_NUMBERED
+    colours = shades[[i % W for i in placed.values()]] if placed else np.empty((0, 4))
+    is_few = W <= MOST_LABELLED and len(placed) <= _MOST_NUMBERED
     edge = {"edgecolor": "white", "linewidth": 0.6} if is_few else {"edgecolor": "face", "linewidth": 1.0}
     ax.add_collection(pyplot().matplotlib.collections.PolyCollection(corners, facecolors=colours, **edge))
-    if is_few:
-        for (q0, q1, k0, k1), index in placed.items():
-            style = {"size": fitting(plan.workers), "color": ink_on(shades[index])}
-            ax.text((k0 + k1) / 2, (q0 + q1) / 2, index, ha="center", va="center", **style)
+    for (q0, q1, k0, k1), i in placed.items() if is_few else ():
+        if (k1 - k0) / S >= len(str(i)) * fitting(W) * _DIGIT_WIDTH:  # not on slivers of split tiles
+            style = {"size": fitting(W), "color": ink_on(shades[i % W])}
+            ax.text((k0 + k1) / 2, (q0 + q1) / 2, i, ha="center", va="center", **style)
     ax.set_facecolor(EMPTY)
-    subject = f"Tiles of {plan.workers} tasks" if worker is None else f"Tiles of task {worker} of {plan.workers}"
-    ax.set(xlim=(0, S), ylim=(T, 0), aspect="equal", xlabel="key", ylabel="query")
+    subject = f"Tiles of {W} tasks" if worker is None else f"Tiles of task {worker} of {len(plan)}"
+    aspect = "equal" if max(T, S) <= _MOST_OBLONG * min(T, S) else "auto"
+    ax.set(xlim=(0, S), ylim=(T, 0), aspect=aspect, xlabel="key", ylabel="query")
     ax.set_title(f"{subject}, {type(plan.problem.mask).__name__}")
     return ax

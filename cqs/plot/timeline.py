@@ -11,6 +11,7 @@ __all__ = ["Span", "timeline"]
 _HATCHES = ("", "//", "..", "xx", "\\\\", "oo", "--")  # so that kinds can be told apart without colours
 _NARROWER = 0.7  # height of a bar relative to the bar that contains it
 _LEAST_NAMED = 0.05  # fraction of the width; shorter spans have no room for their name
+_LEAST_EDGED = 0.01  # the same for white edges, which would look like idle time
 
 
 class Span(Protocol):
@@ -69,7 +70,8 @@ def timeline(spans: Iterable[Span], ax: Any = None) -> Any:
             [span.stop - span.start for span, _, _ in of_kind],
             left=[span.start - zero for span, _, _ in of_kind],
             height=[0.85 * _NARROWER**depth for _, depth, _ in of_kind],
-            **{"label": kind, "facecolor": colour, "hatch": hatch, "edgecolor": "white", "lw": 0.5},
+            linewidth=[0.5 * (span.stop - span.start >= _LEAST_EDGED * end) for span, _, _ in of_kind],
+            **{"label": kind, "facecolor": colour, "hatch": hatch, "edgecolor": "white", "snap": False},
         )
         for span, _, is_leaf in of_kind:
             if is_leaf and span.stop - span.start >= _LEAST_NAMED * end:
