@@ -311,8 +311,8 @@ print(f"W = 133: a quorum holds {share['cqs'][-1]:.1%} of the tokens, a square g
 # tiles. Parts can be divided again.
 #
 # Take all N tokens as one task and divide by 7. There are 7 parts with 3/7 of the tokens each, so together they read
-# 3N. Do this t times, and there are 7ᵗ parts that read 3ᵗN tokens. Or make as many parts in one step, with a *direct*
-# cover for W = 7ᵗ. They read mN tokens:
+# 3N. Do this t times, and there are at most 7ᵗ parts that read at most 3ᵗN tokens: a part that gets no tile is left
+# out. Or make as many parts in one step, with a *direct* cover for W = 7ᵗ. They read mN tokens:
 
 # %%
 n = 3 * 7**3
@@ -355,7 +355,7 @@ assert tiles.seconds() < quorums.seconds() < 1.02 * tiles.seconds()
 #
 # That was a prediction. We also [measured](../docs/when-cqs-wins.md) it, for one causal head of 262,144 tokens from
 # `.npy` files, on two cores. With 64 MiB both took less than a tenth longer than the same call in memory. With 16 MiB
-# tiles took a seventh longer. Quorums took more than twice as long, because their groups and matrix products are then
+# tiles took a third longer. Quorums took 1.6 times as long, because their groups and matrix products are then
 # small. Time grew as $N^2$, and memory hardly at all.
 #
 # So the answer to the question: exact attention needs very little memory, and it need not grow with N. Time grows as N²

@@ -15,7 +15,8 @@
 #
 # A GPU has its own memory. Data in the memory of the machine must first come over a link, which is slow. When does that
 # matter, and how can we hide it? You do not need a GPU: if you have one, the last pictures show it; if not, the CPU
-# takes its place. All other times are *computed* from rates that we state, and not measured.
+# takes its place. All other times are *computed* from rates that we state, and not measured. The GPU code of cqs has
+# only run in simulation so far, so on a real GPU you are its first tester.
 
 # %%
 from collections import deque
@@ -143,6 +144,7 @@ for ax, (title, (n_slots, waits)) in zip(axes, cases.items(), strict=True):
             spans.append(SimpleNamespace(lane=lane, name=name, kind=lane, start=first, stop=last))
     ax = timeline(spans, ax)
     ax.set(xlabel="")
+    ax.xaxis.set_major_formatter("{x:g}")  # ticks, not seconds
     ax.set_title(f"{title}: {returned} ticks", loc="left", fontsize=10)
     due = into + computing + back + (n_tasks - 1) * (into + computing if n_slots == 1 else max(into, computing))
     assert (returned, n_early > 0) == (due, not waits and into < computing)
@@ -158,7 +160,7 @@ label = axes[-1].set_xlabel("ticks")
 #
 # A task of a quorum set reads m groups of n = N/W tokens, as queries, keys and values: 3mn rows of D numbers, of s
 # bytes each. It computes its share of the pairs, N²/W = Wn², and 4D operations for each. With H heads both are H times
-# as much (the library makes H times as many tasks instead). So H and D cancel in the intensity:
+# as much. So H and D cancel in the intensity:
 #
 # $$ \frac{\text{operations}}{\text{bytes}} = \frac{4 D W n^2}{3 m n D s} = \frac{4 W n}{3 m s} = \frac{4 N}{3 m s}. $$
 #

@@ -224,6 +224,8 @@ def by(mask: Mask) -> Any:
         ("check_lse", naive_lse, "overflows"),
         ("check_lse", shifted_lse, "sees no key"),
         ("check_lse", max, "5"),
+        ("check_lse", lambda s: -np.inf if s[0] == -np.inf else np.logaddexp.reduce(s), "first key may be hidden"),
+        ("check_merge", lambda a, b: merge_from(a, b, max(a[1], b[1])) if a[1] < 1001 else a, "difference of the lse"),
         (
             "check_lse",
             lambda scores: lse_from(scores, sum(scores) / len(scores)),

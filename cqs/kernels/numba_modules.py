@@ -84,7 +84,7 @@ def _loaded(name: str) -> ModuleType:
 
         def on_start(self, event: Event) -> None:
             self.has_compiled = True
-            _announce("float64" if name.startswith(_PACKAGES["float64"]) else "float32")
+            _announce("float64" if name.startswith(_PACKAGES["float64"]) else "float32", name.endswith(".backward"))
 
         def on_end(self, event: Event) -> None:
             pass
@@ -100,8 +100,8 @@ def _loaded(name: str) -> ModuleType:
 
 
 @cache  # once, not for each function
-def _announce(dtype: str) -> None:
-    target = f"for {dtype} and this type of processor"
+def _announce(dtype: str, is_backward: bool) -> None:
+    target = f"for {'gradients in ' * is_backward}{dtype} and this type of processor"
     _log.warning("Numba compiles cqs %s. This takes 20 to 40 seconds, and is cached.", target)
 
 

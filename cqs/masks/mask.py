@@ -44,6 +44,7 @@ class Mask(ABC):
     these two in O(rows), or from a closed form if the mask has one. Masks are combined with `&`, `|` and `~`, also with
     boolean arrays, which become `Dense`. The keywords `and`, `or` and `not` raise an error. Masks are evaluated by
     NumPy, whatever the library of the inputs, and pair by pair only in rectangles that may be partly visible.
+    `rows` and `cols` are consecutive tokens: the step of a range is ignored. For other tokens, use `visible`.
 
     The methods agree with each other. `classify` returns EMPTY or FULL if and only if the rectangle is empty or full,
     except that for a mask without edges it may return PARTIAL for any rectangle with more than 2^22 pairs, counting all

@@ -71,7 +71,7 @@ def check_chat(mask: Mask) -> str | None:
 
 @exercise(
     hint="all of tile (g, h) is seen if h < g, nothing if h > g. Only where h = g does each query see other keys.",
-    right="Tiles above the diagonal cost nothing, and each worker has half as much to do as before.",
+    right="Only the output was checked. If you skip tiles above the diagonal, each worker has half as much to do.",
     form=function("a function of (q, k, v, workers) that returns the output"),
 )
 def check_causal_attention(attention: Callable[[Floats, Floats, Floats, int], Floats]) -> str | None:
@@ -79,7 +79,7 @@ def check_causal_attention(attention: Callable[[Floats, Floats, Floats, int], Fl
     q, k, v = np.random.default_rng(0).standard_normal((3, 30, 4))
     for W in (7, 8, 1):
         try:
-            out = attention(q, k, v, W)
+            out = attention(q.copy(), k.copy(), v.copy(), W)
         except KeyError as error:
             return (
                 f"With {W} workers it raised KeyError: {error}. Are there queries for which no tile was computed? Each "

@@ -49,6 +49,8 @@ def check_merge(merge: Callable[[Pair, Pair], Pair]) -> str | None:
         ((1, -1000.0), (3, -1000.0), (2, -1000 + log(2)), "exp(-1000) is 0: subtract the larger lse before exp."),
         ((1, -1000.0), (3, 1000.0), (3, 1000.0), "subtract the larger lse, which may be on the right."),
         ((3, 1000.0), (1, -1000.0), (3, 1000.0), "subtract the larger lse, which may be on the left."),
+        ((10, 1000 + log(3)), (20, 1000.0), (12.5, 1000 + log(4)), "weights follow from the difference of the lse."),
+        ((10, log(3) - 1000), (20, -1000.0), (12.5, log(4) - 1000), "weights follow from the difference of the lse."),
         ((7, 2.0), (0, -_INF), (7, 2.0), "(0, -inf) has seen no key, and must change nothing."),
         ((0, -_INF), (7, 2.0), (7, 2.0), "(0, -inf) has seen no key, and must change nothing, on the left as well."),
         ((0, -_INF), (0, -_INF), (0, -_INF), "neither side has seen a key: -inf - (-inf) is NaN. Treat it apart."),

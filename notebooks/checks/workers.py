@@ -48,14 +48,16 @@ def check_lse(lse: Callable[[Sequence[float]], float]) -> str | None:
         ([-1000.0, -1001.0], -1000 + math.log1p(math.exp(-1)), "exp(-1000) is 0. Subtract the largest score."),
         ([1000.0, -1000.0], 1000.0, "take the largest score for t, not the first, the last or the mean."),
         ([-1000.0, 1000.0], 1000.0, "take the largest score for t, not the first, the last or the mean."),
+        ([0.0, 1000.0, 0.0], 1000.0, "take the largest score for t, wherever it is."),
         ([2.0, -math.inf], 2.0, "a hidden key has score -inf and adds exp(-inf) = 0."),
+        ([-math.inf, 2.0], 2.0, "the first key may be hidden while others are seen, as under a window."),
         ([-math.inf, -math.inf], -math.inf, "a query that sees no key: -inf - (-inf) is NaN. Treat this t apart."),
         ([], -math.inf, "an empty sum is 0, and log 0 = -inf: this is the identity of merging."),
     ]
     for scores, expected, remark in cases:
         try:
             with np.errstate(all="ignore"):
-                answer = lse(scores)
+                answer = lse(list(scores))
         except Exception as error:  # an answer may raise anything
             return f"On the scores {scores} it raised {type(error).__name__}: {error}. About this case: {remark}"
         if answer is None:
