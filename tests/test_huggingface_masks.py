@@ -6,6 +6,7 @@ import pytest
 from cqs import huggingface
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
+from cqs.masks.conversion import as_mask
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers", minversion="5.4")
@@ -181,3 +182,36 @@ def test_each_padded_text_has_its_own_gradients() -> None:
     for n in range(2):
         expected = torch.autograd.grad(loss(weights, texts[n], counts[n]), list(weights.values()))
         torch.testing.assert_close([x[n] for x in found.values()], list(expected))
+
+
+def test_a_static_cache_needs_no_array(monkeypatch: pytest.MonkeyPatch) -> None:
+    huggingface.register()
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 8}
+    config = transformers.MistralConfig(vocab_size=50, sliding_window=9, **sizes)
+    model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="cqs").eval()
+    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    model.generate(torch.randint(3, 50, (2, 25)), max_new_tokens=3, cache_implementation="static", disable_compile=True)
+
+
+IMAGES = torch.tensor([[-1] * 9 + [0] * 12 + [-1] * 9, [0] * 4 + [-1] * 20 + [1] * 6])
+UNKNOWN = {
+    "both ways": (lambda b, h, q, k: abs(q - k) < 4, True),
+    "images": (lambda b, h, q, k: (k <= q) | ((IMAGES[b, q] == IMAGES[b, k]) & (IMAGES[b, q] >= 0)), True),
+    "queries that see nothing": (lambda b, h, q, k: (k < q) & (q % 3 > 0), True),
+    "a gap for the last query": (lambda b, h, q, k: (k <= q) & ((q < 29) | (k != 9) | (b == 0)), False),
+}
+
+
+@pytest.mark.parametrize("use_vmap", [False, True])
+@pytest.mark.parametrize("name", UNKNOWN)
+def test_an_unknown_function_needs_no_array_if_queries_see_consecutive_keys(
+    name: str, use_vmap: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.huggingface.masks._MOST_PAIRS", 400)
+    (function, is_rule), counts = UNKNOWN[name], torch.arange(30) < torch.tensor([[30], [22]])
+    given = {"batch_size": 2, "q_length": 25, "kv_length": 28, "q_offset": 5, "kv_offset": 2, "use_vmap": use_vmap}
+    given |= {"mask_function": function, "attention_mask": counts}
+    found, expected = mask_of(**given).cqs_mask, transformers.masking_utils.sdpa_mask(**given)
+    assert isinstance(found, Mask) == is_rule
+    rule = as_mask("mask", found).bind((2,), 1, 25, 28)
+    assert np.array_equal([rule.at((b, 0)).block(range(25), range(28)) for b in range(2)], expected[:, 0])

@@ -25,6 +25,7 @@ __all__ = ["register"]
 _HARMLESS = (
     "position_ids", "cache_position", "cu_seq_lens_q", "cu_seq_lens_k", "num_items_in_batch", "labels",
     "token_type_ids", "special_tokens_mask", "offset_mapping", "length", "overflow_to_sample_mapping", "seq_idx",
+    "shift_labels", "assistant_masks",
 )  # fmt: skip
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
@@ -135,5 +136,5 @@ def _check(module: Any, extras: dict[str, Any]) -> None:
     unknown = [name for name, x in extras.items() if is_tensor(x) and name not in _HARMLESS]
     if unknown:
         rule = "be left out, since it may change attention in a way that cqs does not know"
-        remedy = "such a model needs another implementation of attention"
+        remedy = "remove it from the inputs; a model that makes it needs another implementation of attention"
         raise OptionError.of(unknown[0], rule, f"one of {type(module).__name__}", remedy)

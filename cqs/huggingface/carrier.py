@@ -82,6 +82,10 @@ class MaskCarrier(torch.Tensor):
         """Return this tensor, which has no gradient."""
         return self
 
+    def contiguous(self, *args: Any, **kwargs: Any) -> Any:
+        """Return this tensor, which has no layout. `generate` asks for that if the cache is static."""
+        return self
+
     def __getitem__(self, index: Any) -> Any:
         cuts = _slices(index, self.ndim)
         if cuts is None or any(range(n)[cut] != range(n) for n, cut in zip(self.shape[:2], cuts, strict=False)):

@@ -8,13 +8,15 @@ from typing import Any, cast
 import numpy as np
 
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
-from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
+from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
 __all__ = ["carried", "mask_of"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
+_MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
 _UNSKIPPED = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
 
 
@@ -28,7 +30,7 @@ def mask_of(
 ) -> Array:
     """Return the mask that layers get: a tensor `(B, 1, T, S)` without data, see `_carrier`.
 
-    Its attribute holds the actual mask: a rule if one is known, otherwise the boolean tensor that PyTorch would get.
+    Its attribute holds the actual mask: a rule if one is found, otherwise the boolean tensor that PyTorch would get.
     The arguments are those that `transformers` passes to `sdpa_mask`.
     """
     if is_traced_by_torch() or is_transformed_by_torch():  # which need operations on tensors
@@ -74,10 +76,11 @@ def _mask(
     **options: Any,
 ) -> Mask | Array:
     """Return the mask of some tokens; see `mask_of`."""
-    rule = _rule(mask_function, queries, keys)
+    rule, arguments = _rule(mask_function, queries, keys), {"batch_size": batch_size, "mask_function": mask_function}
+    if rule is None and batch_size * len(queries) * len(keys) > _MOST_PAIRS:
+        rule = _of_ranges(queries, keys, **arguments, **options)
     if rule is None:
-        arguments = {"batch_size": batch_size, "mask_function": mask_function, "attention_mask": attention_mask}
-        return _transformers_mask("sdpa_mask", queries, keys, **arguments, **options)
+        return _transformers_mask("sdpa_mask", queries, keys, attention_mask=attention_mask, **arguments, **options)
     if attention_mask is not None:
         masking_utils = import_module("transformers.masking_utils")
         padded = masking_utils.prepare_padding_mask(attention_mask, len(keys), keys.start)[:, keys.start : keys.stop]
@@ -147,6 +150,22 @@ def _rule(function: Callable[..., Any], queries: range, keys: range, is_in_texts
         if max(queries.stop, keys.stop) <= numbers.shape[1]:
             return _of_segments(*(numbers[:, x.start : x.stop] for x in (queries, keys)))
     return None
+
+
+def _of_ranges(queries: range, keys: range, **arguments: Any) -> Mask | None:
+    """Evaluate a mask function for some queries at a time; None unless each sees consecutive keys. O(B T S) time."""
+    n_entries = arguments["batch_size"]
+    bounds = np.empty((2, n_entries, 1, len(queries)), np.int64)
+    for cut in even_cuts(len(queries), max(_MOST_PAIRS // (n_entries * len(keys)), 1)):
+        rows = slice(cut.start, cut.stop)
+        seen = _transformers_mask("sdpa_mask", queries[rows], keys, **arguments).cpu().numpy()
+        if seen.dtype != bool or seen.shape != (n_entries, 1, len(cut), len(keys)):
+            return None
+        starts, n_seen = seen.argmax(axis=-1), np.count_nonzero(seen, axis=-1)
+        if ((n_seen > 0) & (starts + n_seen != len(keys) - seen[..., ::-1].argmax(axis=-1))).any():
+            return None
+        bounds[..., rows] = starts, starts + n_seen
+    return Ranges(*(bounds[:, :1] if (bounds == bounds[:, :1]).all() else bounds))
 
 
 def _of_segments(of_queries: Integers, of_keys: Integers) -> Mask | None:
