@@ -30,7 +30,8 @@ __all__ = ["Index", "Variation"]
 Index = tuple[int, ...]  # of a head, into `(*B, H)`
 
 _MOST_EVALUATED = 4 * MOST_PAIRS  # of a mask that is evaluated as a whole; a larger one is worth a call of its own
-_MOST_KEYS = 2048  # of such a mask; flags take long for each key, however few rows there are
+_MOST_KEYS = 2048  # of such a mask; flags take long for each key
+_KEYS_OF_ONE_ROW = 8192  # the same for a single row, as in decoding; measured on Zen 3
 _MOST_OF_BLOCKS = MOST_PAIRS // 2  # pairs of a block-sparse mask, whose own call would skip most pairs
 
 
@@ -127,7 +128,7 @@ class Variation:
         if region.mask.has_spans:
             return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)
         most_pairs = _MOST_OF_BLOCKS if region.mask.query_step else _MOST_EVALUATED
-        most_keys = min(_MOST_KEYS, self._evaluated_together(tables))
+        most_keys = min(_KEYS_OF_ONE_ROW if region.n_rows == 1 else _MOST_KEYS, self._evaluated_together(tables))
         if region.n_rows * region.n_columns > most_pairs or region.n_columns > most_keys:
             return 0
         return tables.most_bytes // bytes_of_pairs(region, n_blocks)
