@@ -157,6 +157,7 @@ def test_one_head_that_overflows_costs_others_nothing(qkv: Arrays, shape: tuple[
     dout = dout_for(q, v)
     dout[2, 200] *= np.float32(1e36)
     k[1, 7] *= np.float32(1e4)
+    q[2, 200] *= -1  # if it gave all weight to that key, its gradients would be nothing but rounding errors
     one, other = (
         gradients([q, k, v], drawn(shape), {"workers": workers, "kernel": kernel, "dout": dout}, is_causal=True)
         for kernel in KERNELS
