@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, cast
 
 import numpy as np
-from array_api_compat import is_array_api_obj
+from array_api_compat import is_array_api_obj, is_dask_array
 
 from cqs.checks import check_places, whole_number
 from cqs.critical_rows import border_rows, edge_rows
@@ -19,7 +19,8 @@ from cqs.oracle import EVALUATIONS, Rows, as_numpy
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.sources import Input, InputSource, open_inputs
+from cqs.sources import Input, open_inputs
+from cqs.sources.by_head import HeadReader
 from cqs.types import Array, Floats, Integers
 from cqs.units import shortened
 
@@ -157,9 +158,10 @@ def verify_rows(
         scores = Scores.of(problem, like, softcap, bias, score_mod)  # checks the arguments
         score_mod = None if scores is None else scores.score_mod
         logits = None if sink_logits is None else checked_sink_logits(sink_logits, problem, like)
-        check = _Check(problem, source, results.q, _checked_lse(lse, problem), softcap, bias, score_mod, logits)
+        q, k, v, out = map(HeadReader, (source.q, source.k, source.v, results.q))
+        check = _Check(problem, q, k, v, out, _checked_lse(lse, problem), softcap, bias, score_mod, logits)
         borders = border_rows(problem.n_queries, workers, plan)
-        heads = list(np.ndindex(*problem.batch, problem.n_heads))
+        heads = sorted(np.ndindex(*problem.batch, problem.n_heads), key=check.q.first_of_chunk)
 
         def checked(n_evaluations: int) -> list[Verification]:
             rng = np.random.default_rng(seed)
@@ -180,7 +182,7 @@ def verify_rows(
 def _readable(name: str, x: Any) -> Any:
     """Return an array as a NumPy array, and an array on disk as it is; refuse numbers and lists."""
     is_plain = x is None or isinstance(x, bool | int | float | list | tuple)
-    return as_numpy(name, x) if is_plain or is_array_api_obj(x) else x
+    return as_numpy(name, x) if is_plain or (is_array_api_obj(x) and not is_dask_array(x)) else x
 
 
 def _check(out: Input, problem: AttentionProblem) -> None:
@@ -234,8 +236,10 @@ class _Check:
     """Inputs and options of a check."""
 
     problem: AttentionProblem
-    source: InputSource
-    out: Input
+    q: HeadReader
+    k: HeadReader
+    v: HeadReader
+    out: HeadReader
     lse: Floats | None
     softcap: float | None
     bias: Floats | ALiBi | Relative | None
@@ -247,12 +251,12 @@ class _Check:
 
         The positions of the worst elements are indices into the whole arrays.
         """
-        p, source = self.problem, self.source
+        p = self.problem
         kv_head = (*head[:-1], head[-1] * p.n_kv_heads // p.n_heads)
-        k, v = (cast(Floats, _Matrix(x, kv_head)) for x in (source.k, source.v))
+        k, v = (cast(Floats, _Matrix(x, kv_head)) for x in (self.k, self.v))
         is_changed = self.softcap is not None or self.bias is not None or self.score_mod is not None
         rows = Rows(
-            _read_rows(source.q, head, numbers),
+            self.q.rows(head, numbers),
             k,
             v,
             numbers,
@@ -262,9 +266,7 @@ class _Check:
             sink_logits=None if self.sink_logits is None else self.sink_logits[head][None],
         )
         lse = None if self.lse is None else self.lse[head][numbers]
-        return [
-            _placed(judgement, head, numbers) for judgement in _judge(_read_rows(self.out, head, numbers), lse, rows, n)
-        ]
+        return [_placed(judgement, head, numbers) for judgement in _judge(self.out.rows(head, numbers), lse, rows, n)]
 
     def _changed(self, head: Index, numbers: Integers, scores: Floats, keys: slice) -> Floats:
         """Apply softcap, bias and `score_mod` as their formulas say."""
@@ -291,25 +293,17 @@ class _Check:
 class _Matrix:
     """Keys or values of one head, `(S, width)`, which are read when they are indexed."""
 
-    whole: Input
+    whole: HeadReader
     head: Index
 
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape, `(S, width)`."""
-        return tuple(self.whole.shape[-2:])
+        return self.whole.shape
 
     def __getitem__(self, index: tuple[Any, ...]) -> Floats:
         _, rows, _ = index
-        part: Floats = self.whole.read(self.head, rows.start, rows.stop)
-        return part
-
-
-def _read_rows(x: Input, head: Index, numbers: Integers) -> Floats:
-    """Read some rows of one head, `(len(numbers), width)`, with one read for consecutive rows."""
-    cuts = np.flatnonzero(np.diff(numbers) != 1) + 1
-    runs = np.split(numbers, cuts)
-    return np.concatenate([x.read(head, int(run[0]), int(run[-1]) + 1) for run in runs])
+        return self.whole.tokens(self.head, rows.start, rows.stop)
 
 
 def _judge(out: Floats, lse: Floats | None, rows: Rows, n: int) -> list[Judgement]:
