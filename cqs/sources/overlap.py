@@ -38,10 +38,18 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input]) -> None:
         array = getattr(x, "array", x)
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
-        input_places = [Path(x.path)] if isinstance(x, NpyInput) else _places_of(array)
-        if _is_same(out, array) or any(is_in(place, target) for place in input_places for target in places):
+        arrays = [array, *_sources_of(array)]
+        input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
+        if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
             rule = f"not be an input: `{name}` is still read while it is written"
             raise OptionError.of("out", rule, str(places[0] if places else out), "write to another file")
+
+
+def _sources_of(array: Any) -> list[Any]:
+    """Return the arrays that a Dask array was made from, also inside xarray. Not what its functions open themselves."""
+    graph = array.__dask_graph__() if hasattr(array, "__dask_graph__") else None
+    layers = (layer for layer in getattr(graph, "layers", {}).values() if layer.is_materialized())
+    return [x for layer in layers for x in layer.values() if hasattr(x, "shape")]
 
 
 def _places_of(array: Any) -> list[Path]:
