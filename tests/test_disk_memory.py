@@ -93,10 +93,11 @@ def test_one_slice_and_one_piece_hold_what_they_say(layout: tuple[Path, dict[str
 def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path) -> None:
     with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=2 * MIB) as file:
         x, y = (file.create_dataset(name, data=X, chunks=(1, 500, 64)) for name in "xy")
-        assert (X.nbytes, cqs.plan(x, x, x).setting.cached_bytes) == (2_560_000, 2 * MIB)
-        assert cqs.plan(x, file["y"], y).setting.cached_bytes == 4 * MIB
+        each = 2 * MIB + 20 * 200  # the cache, and the index of 20 chunks
+        assert (X.nbytes, cqs.plan(x, x, x).setting.cached_bytes) == (2_560_000, each)
+        assert cqs.plan(x, file["y"], y).setting.cached_bytes == 2 * each
         out = file.create_dataset("out", X.shape, "f4", chunks=(1, 500, 64))
-        assert cqs.plan(x, x, x, out=out).setting.cached_bytes == 4 * MIB
+        assert cqs.plan(x, x, x, out=out).setting.cached_bytes == 2 * each
         without = cqs.plan(X, X, X, memory="64 MiB").projected_bytes
         assert cqs.plan(x, x, x, memory="64 MiB").projected_bytes > without + 2 * MIB
         least = []

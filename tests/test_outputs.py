@@ -85,7 +85,8 @@ def test_slices_in_any_order_add_up_to_the_array(tmp_path_factory: Any, data: st
 
 def test_arrays_that_are_made_have_chunks_of_a_mebibyte_and_are_not_compressed(tmp_path: Path) -> None:
     assert output_chunks((2, 8, 100_000, 64), 4) == (1, 1, 4096, 64)
-    assert output_chunks((8, 100, 64), 4) == (1, 100, 64)
+    assert output_chunks((8, 1000, 64), 4) == (1, 1000, 64)
+    assert output_chunks((8, 100, 64), 4) == (8, 100, 64)
     assert output_chunks((8, 100, 1 << 20), 8) == (1, 1, 1 << 20)
     made = ZarrFileOutput.create(tmp_path / "x.zarr", (2, 5000, 64), np.dtype("f4"))
     assert (made.array.chunks, made.array.compressors) == ((1, 4096, 64), ())

@@ -14,11 +14,14 @@ from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Scheduler, Setting
 from cqs.schedule.budget import HeadChoice, cover_size, format_bytes_up, head_choices, settings_within, worker_choices
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.chunks import reads_of_chunk
+from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import bounded_sizes
-from cqs.sources import Input, cached_bytes
+from cqs.schedule.traffic import estimated_reads
+from cqs.sources import Input, InputSource, cached_bytes
 from cqs.units import format_bytes, parse_bytes, plural
 
 __all__ = ["BackwardCandidate", "plan_within"]
@@ -123,7 +126,21 @@ class BackwardCandidate:
         at_once = min(self.setting.in_flight if self.setting.in_flight > 1 else self.setting.threads, n_tasks * 4)
         flops *= 2.5 * (1 if self._is_compiled else _SLOW[grain.block_bytes])
         moved = 3 * share * sum(map(prod, p.input_shapes.values())) * 4
-        return flops / (_FLOPS * at_once) + n_tasks * _TASK_SECONDS / at_once + moved / _BYTES
+        return (
+            flops / (_FLOPS * at_once) + n_tasks * _TASK_SECONDS / at_once + moved / _BYTES + self._decoding_seconds()
+        )
+
+    def _decoding_seconds(self) -> float:
+        """Predict the time to read inputs that are stored in chunks. The output and its gradient count as alike."""
+        p, grain, setting = self.problem, self.grain, self.setting
+        if not setting.chunk:
+            return 0.0
+        size = cover_size(self.workers) if self.strategy == "cqs" else 0
+        reads = estimated_reads(p, self.strategy, self.workers, size, grain, setting)
+        n_bytes = p.input_bytes(reads.queries, reads.keys)
+        n_bytes += 2 * reads.queries * p.n_batch_heads * p.value_width * p.itemsize
+        stored, n_slices = reads_of_chunk(p, grain, reads, setting.chunk), reads.slices * n_head_blocks(p, grain)
+        return decoding_seconds(stored * n_bytes, n_slices, Rates.typical(setting))
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""
@@ -164,7 +181,7 @@ def plan_within(
     scheduler : Scheduler
         Scheduler with a memory budget. Its strategy, workers and setting restrict the candidates.
     inputs : sequence of Input
-        Inputs that are read.
+        Inputs that are read, beginning with q, k and v.
     bias, has_rest
         See `BackwardCandidate`.
 
@@ -229,9 +246,10 @@ def _families(
     read_bytes, is_staged = max(x.read_bytes for x in inputs), any(x.is_staged for x in inputs)
     memory = parse_bytes("memory", scheduler.memory)  # by which engines know that they must not run more tasks
     setting = replace(scheduler.setting, memory=memory, read_bytes=read_bytes, cached_bytes=cached_bytes(inputs))
+    setting = replace(setting, chunk=InputSource(*inputs[:3]).chunk)
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
         settings = [setting, *fewer] if setting.threads > 1 else fewer
-        for choice, heads, block_bytes in product(settings, head_choices(problem), _SLOW):
+        for choice, heads, block_bytes in product(settings, head_choices(problem, setting), _SLOW):
             yield _Family(problem, strategy, heads, block_bytes, choice, is_staged, bias, has_rest)

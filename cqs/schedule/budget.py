@@ -19,7 +19,7 @@ from cqs.quorum import difference_cover, singer_moduli
 from cqs.quorum.finite_field import prime_power
 from cqs.schedule.cost import Rates
 from cqs.schedule.projection import Projection
-from cqs.schedule.settings import Grain, Setting
+from cqs.schedule.settings import Grain, Setting, longest_axis
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.traffic import TaskReads, estimated_reads
 from cqs.units import format_bytes, plural
@@ -219,7 +219,8 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
     on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
     levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
-    ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(head_choices(problem), spilling)]
+    of_heads = head_choices(problem, setting)
+    ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(of_heads, spilling)]
     return [[_Family(choices, _maker(problem, strategy, heads, level, way)) for heads, way in ways] for level in levels]
 
 
@@ -291,10 +292,10 @@ def worker_choices(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     return range(1, most_workers + 1)
 
 
-def head_choices(problem: AttentionProblem) -> list[HeadChoice]:
+def head_choices(problem: AttentionProblem, setting: Setting) -> list[HeadChoice]:
     """Return what to try: all batch entries, fewer if they are small, one; then half of its key heads, ..., one."""
     kv_heads, n_entries = problem.n_kv_heads if problem.n_batch_heads else 1, prod(problem.batch)
-    choices = [HeadChoice()]
+    choices = [HeadChoice(), *_of_chunks(problem, setting.chunk), *_of_chunks(problem, setting.out_chunk)]
     if n_entries > 1:
         flops = 2 * problem.n_heads * problem.n_queries * problem.n_keys * (problem.width + problem.value_width)
         entries = max(problem.batch) if flops <= _SMALL_ENTRY else 1
@@ -305,7 +306,16 @@ def head_choices(problem: AttentionProblem) -> list[HeadChoice]:
     while kv_heads > 1:
         kv_heads = -(-kv_heads // 2)
         choices.append(HeadChoice(kv_heads))
-    return choices
+    return list(dict.fromkeys(reversed(choices)))[::-1]  # the last one needs the least memory
+
+
+def _of_chunks(problem: AttentionProblem, chunk: tuple[int, ...]) -> list[HeadChoice]:
+    """Return the heads of a chunk with all, half and a quarter of its batch entries, if it has several."""
+    axis = longest_axis(problem.batch)
+    if not chunk or axis is None or chunk[axis] == 1 or not problem.n_batch_heads:
+        return []
+    kv_heads = -(-chunk[-2] * problem.n_kv_heads // problem.n_heads)
+    return [HeadChoice(kv_heads, -(-chunk[axis] // n)) for n in (1, 2, 4)]
 
 
 def too_small(

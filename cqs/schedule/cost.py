@@ -6,7 +6,7 @@ from cqs.schedule.call_shape import SHARED_FLOPS
 from cqs.schedule.settings import Setting
 from cqs.schedule.traffic import TaskReads, Traffic
 
-__all__ = ["Rates", "Run"]
+__all__ = ["Rates", "Run", "decoding_seconds"]
 
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
 _DEVICE_FLOPS = {"cudnn": 5e14, "gemm": 3e13}  # FLOP/s of recent data-centre GPUs, by kernel
@@ -71,6 +71,8 @@ class Run:
         Kernel calls and slices for each block of heads.
     stored : float
         Size of the stored chunks that are read, relative to the slices that are needed of them.
+    writes : float
+        Number of times that a chunk of the output is written. Each time but the first, it is read before.
     setting : Setting
         Resources and options of the run.
     is_streamed : bool
@@ -89,6 +91,7 @@ class Run:
     blocks: int
     reads: TaskReads
     stored: float
+    writes: float
     setting: Setting
     is_streamed: bool
     is_summed: bool
@@ -113,6 +116,7 @@ class Run:
         computing, reading = self._computing(rates), self._reading(rates)
         longer, shorter = max(computing, reading), min(computing, reading)
         writing = (self.moved.spilled + self.moved.written) / rates.bytes
+        writing += decoding_seconds(2 * (self.writes - 1) * self.moved.written, 0, rates)
         merging = self.moved.results / rates.merged
         return longer + _BESIDES * shorter + writing + merging + self._n_tasks * self._making
 
@@ -151,6 +155,11 @@ class Run:
 
     def _reading(self, rates: Rates) -> float:
         slices = self.reads.slices * self.blocks if self.setting.is_staged else 0
-        if not self.setting.chunk[0]:
+        if not self.setting.chunk:
             return self.moved.read / rates.bytes + slices * _SLICE_SECONDS
-        return self.stored * self.moved.read * (1 / rates.bytes + 1 / _DECODED_BYTES) + slices * _CHUNKED_SECONDS
+        return decoding_seconds(self.stored * self.moved.read, slices, rates)
+
+
+def decoding_seconds(n_bytes: float, n_slices: int, rates: Rates) -> float:
+    """Predict the time to read and decompress chunks of so many bytes, which some slices need."""
+    return n_bytes * (1 / rates.bytes + 1 / _DECODED_BYTES) + n_slices * _CHUNKED_SECONDS

@@ -3,11 +3,12 @@
 from abc import ABC, abstractmethod
 
 from cqs.problem import AttentionProblem
+from cqs.schedule.chunks import reads_of_chunk, writes_of_chunk
 from cqs.schedule.cost import Rates, Run
 from cqs.schedule.memory import Footprint, SlotBytes, footprint, slot_bytes
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
-from cqs.schedule.traffic import TaskReads, Traffic, stored_share, traffic
+from cqs.schedule.traffic import TaskReads, Traffic, traffic
 
 __all__ = ["Projection"]
 
@@ -72,10 +73,13 @@ class Projection(ABC):
 
     def _seconds(self, rates: Rates, flops: int) -> float:
         """Predict the run time on a machine with these rates, for this number of floating-point operations."""
-        reads, blocks = self._reads, n_head_blocks(self.problem, self.grain)
+        p, grain, setting, reads = self.problem, self.grain, self.setting, self._reads
+        is_in_groups = self.strategy in ("tiles", "ring") or setting.is_spilled  # else all rows are written together
+        n_groups = (grain.row_groups or self.workers) if is_in_groups else 1
+        writes = writes_of_chunk(p, grain, n_groups, setting.out_chunk)
         return Run(
-            flops, traffic(self.problem, reads, self.setting, self.result_dtype), self.workers, blocks, reads,
-            stored_share(self.problem, reads, blocks, self.setting), self.setting,
+            flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,
+            reads_of_chunk(p, grain, reads, setting.chunk), writes, setting,
             is_streamed=self.grain.is_streamed, is_summed=not self.completes_each, heaviest=self._heaviest,
             n_tiles=self.workers if self.strategy in ("cqs", "ring") else 1,
         ).seconds(rates)  # fmt: skip

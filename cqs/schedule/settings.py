@@ -9,7 +9,10 @@ from cqs.machine import available_cpus
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.task import HeadBlock
 
-__all__ = ["BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "head_block", "largest_block", "n_head_blocks"]
+__all__ = [
+    "BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "block_steps", "head_block", "largest_block",
+    "longest_axis", "n_head_blocks",
+]  # fmt: skip
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
 DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
@@ -101,9 +104,9 @@ class Setting:
         Most bytes that reading a slice of an input needs beyond the slice itself, such as a decompressed chunk.
     cached_bytes : int
         Bytes of chunks that stay in memory between reads and writes, as in HDF5.
-    chunk : tuple of int
-        How inputs on disk are stored, if only whole chunks can be read: the number of parts that the heads are divided
-        into, and the number of tokens of a chunk. (0, 1) if any slice can be read.
+    chunk, out_chunk : tuple of int
+        Shape of the largest chunks of inputs on disk, and of those of the output: `(*B, H, tokens)`, in query heads.
+        Empty if any slice can be read, or written.
     memory : int or None
         Memory budget in bytes. With devices, the budget of each device.
     devices : tuple of str
@@ -127,14 +130,15 @@ class Setting:
     has_sink_logits: bool = False
     read_bytes: int = 0
     cached_bytes: int = 0
-    chunk: tuple[int, int] = (0, 1)
+    chunk: tuple[int, ...] = ()
+    out_chunk: tuple[int, ...] = ()
     memory: int | None = None
     devices: tuple[str, ...] = ()
     passed_over: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "devices", tuple(self.devices))  # JSON has lists instead of tuples
-        object.__setattr__(self, "chunk", tuple(self.chunk))
+        for name in ("chunk", "out_chunk", "devices"):  # JSON has lists instead of tuples
+            object.__setattr__(self, name, tuple(getattr(self, name)))
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
 
     @classmethod
@@ -147,7 +151,8 @@ class Setting:
                 raise TypeError(f"`{name}` is {value!r}")
         if min(setting.threads, setting.in_flight) < 1 or setting.output_dtype not in (None, *DTYPES):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
-        if list(map(type, setting.chunk)) != [int, int] or not all(isinstance(x, str) for x in setting.devices):
+        are_sizes = all(type(n) is int and n > 0 for n in (*setting.chunk, *setting.out_chunk))
+        if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
             raise ValueError("the chunks or the devices")
         return setting
 
@@ -209,7 +214,7 @@ def n_head_blocks(problem: AttentionProblem, grain: Grain) -> int:
     """Return the number of blocks that the batch entries and heads are cut into."""
     if grain.kv_heads is None:
         return 1
-    return prod(-(-n // step) for n, step in _steps(problem, grain))
+    return prod(-(-n // step) for n, step in block_steps(problem, grain))
 
 
 def largest_block(problem: AttentionProblem, grain: Grain) -> tuple[int, int]:
@@ -223,7 +228,7 @@ def head_block(problem: AttentionProblem, grain: Grain, i: int) -> HeadBlock | N
     """Return the i-th block of batch entries and heads, or None if a task has all of them."""
     if grain.kv_heads is None:
         return None
-    steps, parts = _steps(problem, grain), list[range]()
+    steps, parts = block_steps(problem, grain), list[range]()
     for n, step in reversed(steps):
         i, place = divmod(i, -(-n // step))
         parts.insert(0, range(n)[place * step : (place + 1) * step])
@@ -232,9 +237,14 @@ def head_block(problem: AttentionProblem, grain: Grain, i: int) -> HeadBlock | N
     return HeadBlock(batch, range(keys.start * shared, keys.stop * shared), keys)
 
 
-def _steps(problem: AttentionProblem, grain: Grain) -> list[tuple[int, int]]:
+def block_steps(problem: AttentionProblem, grain: Grain) -> list[tuple[int, int]]:
     """Return the length of each axis of `(*B, G)`, and how much of it a block has."""
     assert grain.kv_heads is not None
-    longest = max(reversed(range(len(problem.batch))), key=problem.batch.__getitem__, default=None)
+    longest = longest_axis(problem.batch)
     batch = [(n, grain.entries if axis == longest else 1) for axis, n in enumerate(problem.batch)]
     return [*batch, (problem.n_kv_heads, grain.kv_heads)]
+
+
+def longest_axis(batch: tuple[int, ...]) -> int | None:
+    """Return the batch dimension along which a task may have several entries; None if there is none."""
+    return max(reversed(range(len(batch))), key=batch.__getitem__, default=None)

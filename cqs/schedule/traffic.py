@@ -15,7 +15,7 @@ from cqs.schedule.layout import GridLayout
 from cqs.schedule.settings import Grain, Setting
 from cqs.schedule.task import Task
 
-__all__ = ["TaskReads", "Traffic", "counted_reads", "estimated_reads", "stored_share", "traffic"]
+__all__ = ["TaskReads", "Traffic", "counted_reads", "estimated_reads", "traffic"]
 
 _MOST_ROWS_ASKED = 512  # most rows of a grid whose reach is computed; it is extrapolated to the others
 
@@ -108,24 +108,6 @@ def traffic(problem: AttentionProblem, reads: TaskReads, setting: Setting, resul
     )
 
 
-def stored_share(problem: AttentionProblem, reads: TaskReads, blocks: int, setting: Setting) -> float:
-    """Return the size of the stored chunks that are read, relative to the slices that are needed of them.
-
-    Slices are assumed to begin anywhere in a chunk, and each block of heads reads all of its chunks again.
-
-    >>> import numpy as np
-    >>> problem = AttentionProblem.of(*[np.empty((32, 20_000, 64))] * 3)
-    >>> stored_share(problem, TaskReads(20_000, 20_000, 0, 10, 30), 16, Setting(chunk=(1, 1001)))
-    24.0
-    """
-    n_parts, n_stored = setting.chunk
-    if not n_parts or not reads.slices:
-        return 1.0
-    slice_tokens = max((reads.queries + 2 * reads.keys) / reads.slices, 1)
-    longest = max(problem.n_queries, problem.n_keys)
-    return max(blocks / n_parts, 1) * min(slice_tokens + n_stored - 1, max(longest, slice_tokens)) / slice_tokens
-
-
 def estimated_reads(
     problem: AttentionProblem, strategy: str, workers: int, size: int, grain: Grain, setting: Setting
 ) -> TaskReads:
@@ -156,8 +138,10 @@ def estimated_reads(
         sampled = range(R) if most >= R else [i * R // most for i in range(most)]
         tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
         n_keys = sum(_reached(masks, rows, S) for rows in tokens) * R // len(sampled)
-    parts = W if grain.keys is None else -(-n_keys // grain.keys) + W // 2  # parts at the ends of groups are smaller
-    return TaskReads(n_queries, n_keys, 0, parts * _cuts(max(heights), grain.rows), W + 2 * parts)
+    n_busy = min(R + n_keys * W // (R * S), W) if S else W  # tasks that reach any key; the others read nothing
+    parts = n_busy if grain.keys is None else -(-n_keys // grain.keys) + n_busy // 2  # those at the ends are smaller
+    calls = parts * _cuts(max(heights), grain.rows)
+    return TaskReads(n_queries * n_busy // W, n_keys, 0, calls, n_busy + 2 * parts)
 
 
 def _cuts(n: int, most: int | None) -> int:

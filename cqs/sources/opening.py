@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,8 +21,8 @@ from cqs.sources.npy_output import NpyOutput
 from cqs.sources.output import Output
 from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
-from cqs.sources.source import Input, InputSource
-from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, is_array
+from cqs.sources.source import Input, InputSource, chunk_of
+from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, is_array, output_chunks
 from cqs.sources.zarrs import ZarrInput, is_zarr_path
 from cqs.types import Array
 
@@ -116,6 +117,8 @@ class Target:
         Bytes that writing may need beyond the rows that are written.
     cached_bytes : int
         Bytes of chunks that stay in memory between writes.
+    chunk : tuple of int
+        Shape of the parts that can only be written as a whole; see `Setting.out_chunk`.
     """
 
     kind: Literal["new", "given", "written"]
@@ -123,6 +126,7 @@ class Target:
     open: Callable[[], Output]
     write_bytes: int = 0
     cached_bytes: int = 0
+    chunk: tuple[int, ...] = ()
 
 
 def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Target:
@@ -169,7 +173,8 @@ def _written(output: Output, problem: AttentionProblem, source: InputSource, beg
     if dtype_name(output) not in allowed:
         raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), "make another")
     refuse_shared(getattr(output, "array", output), _by_name(source))
-    return Target("written", dtype_name(output), begin, getattr(output, "write_bytes", 0), cached_bytes([output]))
+    write_bytes = getattr(output, "write_bytes", 0)
+    return Target("written", dtype_name(output), begin, write_bytes, cached_bytes([output]), chunk_of(output))
 
 
 def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Target:
@@ -185,9 +190,12 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
         raise OptionError.of("out", rule, os.fspath(path), "write to another directory")
     for written in (target, unfinished_of(target)):
         refuse_shared(written, _by_name(source))
-    dtype = _file_dtype(problem)
-    write_bytes = file_write_bytes(problem.out_shape, np.dtype(dtype).itemsize) if kind is ZarrFileOutput else 0
-    return Target("written", dtype, lambda: kind.create(target, problem.out_shape, np.dtype(dtype)), write_bytes)
+    dtype, shape = np.dtype(_file_dtype(problem)), problem.out_shape
+    create = partial(kind.create, target, shape, dtype)
+    if kind is NpyOutput:
+        return Target("written", dtype.name, create)
+    chunk = output_chunks(shape, dtype.itemsize)[:-1]
+    return Target("written", dtype.name, create, file_write_bytes(shape, dtype.itemsize), chunk=chunk)
 
 
 def _by_name(source: InputSource) -> dict[str, Input]:

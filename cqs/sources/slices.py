@@ -16,10 +16,13 @@ from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
-from cqs.sources.pieces import bounds_of, grown, pieces
+from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
 from cqs.types import HeadIndex
 
 __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "file_of", "is_sliceable"]
+
+_MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
+_INDEX_BYTES, _MOST_INDEX_BYTES = 200, 9 << 20  # that HDF5 was measured to keep for each chunk, and for all
 
 
 def is_sliceable(x: object) -> bool:
@@ -52,11 +55,13 @@ def _chunk_bytes(array: Any) -> int:
 
 
 def _cache_bytes(array: Any) -> int:
-    """Return the most bytes of chunks that HDF5 keeps for a dataset: 8 MiB by default, and 1 MiB before version 2."""
-    dataset = _stored(array)
-    if _chunk_of(array) is None or file_of(dataset) is None:
+    """Return the most bytes that HDF5 keeps for a dataset: of chunks, 8 MiB by default, and of their index."""
+    dataset, chunk = _stored(array), _chunk_of(array)
+    if chunk is None or file_of(dataset) is None:
         return 0
-    return min(int(dataset.id.get_access_plist().get_chunk_cache()[1]), prod(array.shape) * dataset.dtype.itemsize)
+    n_chunks = prod(-(-n // size) for n, size in zip(array.shape, chunk, strict=True))
+    cached = min(int(dataset.id.get_access_plist().get_chunk_cache()[1]), prod(array.shape) * dataset.dtype.itemsize)
+    return cached + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -131,8 +136,7 @@ class SliceInput(OnDisk):
         """
         index = (slice(None),) * (len(self.shape) - 2) if lead is None else lead
         try:
-            array = self.array if np.dtype(self.array.dtype) == self.dtype else self.array.astype(self.dtype)
-            block = array[(*index, slice(start, stop), slice(None))]
+            block = self._sliced(index, start, stop)
             rows = np.asarray(block)
         except MemoryError:
             raise
@@ -146,6 +150,18 @@ class SliceInput(OnDisk):
             change = "it was opened again" if stamp is None else self._stamp.difference(stamp)
             raise _changed(self.name, self.array.file.filename, change)
         return rows
+
+    def _sliced(self, index: tuple[int | slice, ...], start: int, stop: int) -> Any:
+        """Return a slice. HDF5 reads some chunks at a time, since it takes memory for each that a read meets."""
+        bounds, chunk = bounds_of(self.shape, index, start, stop), self.chunk
+        array = self.array if np.dtype(self.array.dtype) == self.dtype else self.array.astype(self.dtype)
+        is_many = chunk and prod(-(-len(axis) // n) for axis, n in zip(bounds, chunk, strict=True)) > _MOST_CHUNKS
+        if not chunk or not is_many or file_of(_stored(array)) is None or stop > self.shape[-2]:
+            return array[(*index, slice(start, stop), slice(None))]
+        rows = np.empty([len(axis) for axis in bounds], self.dtype)
+        for in_array, in_rows in pieces(bounds, grown(chunk, self.shape, _MOST_CHUNKS * prod(chunk))):
+            _stored(array).read_direct(rows, in_array, in_rows)
+        return rows.reshape(shape_read(bounds, index))
 
     def _check(self, rows: npt.NDArray[Any], index: tuple[int | slice, ...], start: int, stop: int) -> None:
         """Check that a slice has the shape and the dtype that the array promises."""
@@ -244,6 +260,11 @@ class SliceOutput(OnDisk):
     array: Any
 
     @property
+    def chunk(self) -> tuple[int, ...] | None:
+        """Shape of the smallest part that can be written, or None."""
+        return _chunk_of(self.array)
+
+    @property
     def write_bytes(self) -> int:
         """Bytes that writing needs beyond the rows: copies of one chunk."""
         return 3 * _chunk_bytes(self.array)
@@ -269,8 +290,9 @@ class SliceOutput(OnDisk):
         """
         bounds = bounds_of(self.shape, lead, start, stop)
         block = rows.reshape([len(axis) for axis in bounds])
-        chunk = getattr(self.array, "chunks", None) or (*(1 for _ in self.shape[:-1]), self.shape[-1])
-        for in_array, in_block in pieces(bounds, grown(chunk, self.shape, WRITE_BYTES // 8)):
+        chunk = self.chunk or (*(1 for _ in self.shape[:-1]), self.shape[-1])
+        most = min(WRITE_BYTES // 8, _MOST_CHUNKS * prod(chunk)) if self.chunk else WRITE_BYTES // 8
+        for in_array, in_block in pieces(bounds, grown(chunk, self.shape, most)):
             try:
                 self.array[in_array] = block[in_block].astype(self.dtype, copy=False)
             except MemoryError:

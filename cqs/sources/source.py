@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass
 from math import prod
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from cqs.backend.arrays import namespace_of
 from cqs.errors import DTypeError, OptionError
@@ -13,7 +13,7 @@ from cqs.schedule import Group, HeadBlock
 from cqs.sources.arrays import ArrayInput
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source"]
+__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of"]
 
 
 @runtime_checkable
@@ -143,20 +143,24 @@ class InputSource:
         return max(self.q.read_bytes, self.k.read_bytes, self.v.read_bytes)
 
     @property
-    def chunk(self) -> tuple[int, int]:
-        """Number of parts that the heads are stored in, and tokens that are stored together; see `Setting`."""
-        chunks = [(getattr(x, "chunk", None), x.shape) for x in (self.q, self.k, self.v)]
-        stored = [(chunk, shape) for chunk, shape in chunks if chunk]
-        if not stored:
-            return 0, 1
-        chunk, shape = max(stored, key=lambda pair: prod(pair[0]))
-        n_parts = prod(-(-n // size) for n, size in zip(shape[:-2], chunk[:-2], strict=True))
-        return n_parts, min(chunk[-2], shape[-2])
+    def chunk(self) -> tuple[int, ...]:
+        """Shape of the largest chunks that the inputs are stored in; see `chunk_of`."""
+        stored = [x for x in (self.q, self.k, self.v) if getattr(x, "chunk", None)]
+        return chunk_of(max(stored, key=lambda x: prod(chunk_of(x))), self.q.shape[-3]) if stored else ()
 
     def close(self) -> None:
         """Close all inputs, each of them once."""
         for x in {id(x): x for x in (self.q, self.k, self.v)}.values():
             x.close()
+
+
+def chunk_of(x: Any, n_heads: int | None = None) -> tuple[int, ...]:
+    """Return the `Setting.chunk` of an input or output. For keys and values, give the number of query heads."""
+    chunk = getattr(x, "chunk", None)
+    if not chunk or 0 in x.shape:
+        return ()
+    *batch, heads, tokens, _ = (max(min(int(size), n), 1) for size, n in zip(chunk, x.shape, strict=True))
+    return *batch, heads * max((n_heads or 0) // x.shape[-3], 1), tokens
 
 
 class ArraySource(InputSource):

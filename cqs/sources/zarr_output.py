@@ -16,23 +16,24 @@ from cqs.errors import OutputError
 from cqs.sources.files import hold, reason_of, release, rename, unfinished_of
 from cqs.sources.marks import mark
 from cqs.sources.on_disk import OnDisk
-from cqs.sources.pieces import bounds_of, pieces
+from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, directory_of, import_zarr, layout_of, read_again
 from cqs.types import HeadIndex
 
 __all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "is_array", "output_chunks"]
 
 CHUNK_BYTES = 1 << 20  # bytes per chunk of new arrays
+_LEAST_CHUNK_BYTES = 1 << 18  # up to which short heads share a chunk, since each chunk is a file
 
 
 def output_chunks(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
-    """Return the chunk shape of a new array: rows of one head, about 1 MiB.
+    """Return the chunk shape of a new array: rows of one head, about 1 MiB, or several short heads.
 
-    >>> output_chunks((8, 100_000, 64), 4)
-    (1, 4096, 64)
+    >>> output_chunks((8, 100_000, 64), 4), output_chunks((5000, 12, 16, 64), 4)
+    ((1, 4096, 64), (5, 12, 16, 64))
     """
     rows = min(max(CHUNK_BYTES // max(shape[-1] * itemsize, 1), 1), max(shape[-2], 1))
-    return (*(1 for _ in shape[:-2]), rows, max(shape[-1], 1))
+    return grown((*(1 for _ in shape[:-2]), rows, max(shape[-1], 1)), shape, _LEAST_CHUNK_BYTES // itemsize)
 
 
 def file_write_bytes(shape: tuple[int, ...], itemsize: int) -> int:
@@ -74,6 +75,11 @@ class ZarrOutput(OnDisk):
     def where(self) -> str:
         """Name of the output in error messages."""
         return str(directory_of(self.array) or self.array.store_path)
+
+    @property
+    def chunk(self) -> tuple[int, ...]:
+        """Shape of the smallest part that can be written: a chunk, or a shard."""
+        return self.layout.files
 
     @property
     def write_bytes(self) -> int:
