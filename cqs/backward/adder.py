@@ -30,10 +30,14 @@ class GradientAdder:
         Array that determines the library and device of the gradients.
     bias : array or Relative, optional
         The bias, if its gradient is requested.
+    into : Gradients, optional
+        Arrays of the accumulator dtype that become the result. They are cleared when the first task is added.
     """
 
-    def __init__(self, plan: Plan, like: Array, bias: Array | Relative | None = None) -> None:
-        self._plan, self._xp = plan, namespace_of(like=like)
+    def __init__(
+        self, plan: Plan, like: Array, bias: Array | Relative | None = None, into: Gradients | None = None
+    ) -> None:
+        self._plan, self._xp, self._into = plan, namespace_of(like=like), into
         p: AttentionProblem = plan.problem
         self._zeros = partial(self._xp.zeros, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
         self._sums: Gradients | None = None  # until the first result is added
@@ -63,7 +67,8 @@ class GradientAdder:
         """
         self._results.check_complete()
         with plain_arithmetic():  # a gradient may overflow 16 bits
-            gradients = Gradients(*map(self._rounded, self._totals()))
+            sums = self._totals()
+            gradients = Gradients(*map(self._rounded, sums)) if self._into is None else sums
             if self._bias is None:
                 return gradients
             dbias = self._xp.reshape(self._dbias, tuple(self._bias.shape))
@@ -72,7 +77,9 @@ class GradientAdder:
     def _totals(self) -> Gradients:
         """Return the sums, which are allocated when they are first needed."""
         if self._sums is None:
-            self._sums = Gradients(*map(self._zeros, self._plan.problem.input_shapes.values()))
+            for given in self._into or ():
+                given[...] = 0
+            self._sums = self._into or Gradients(*map(self._zeros, self._plan.problem.input_shapes.values()))
         return self._sums
 
     def _rounded(self, sums: Array) -> Array:
@@ -88,7 +95,8 @@ class GradientAdder:
     def _sum(self, result: GradientResult) -> None:
         parts = [*result.queries, *(x for chunk in result.keys for x in chunk)]
         whole = [(shape, self._plan.problem.accumulator_dtype) for shape in self._plan.problem.input_shapes.values()]
-        if len(self._plan) == 1 and [(x.shape, dtype_name(x)) for x in parts] == whole and all(map(can_adopt, parts)):
+        may_adopt = len(self._plan) == 1 and self._into is None
+        if may_adopt and [(x.shape, dtype_name(x)) for x in parts] == whole and all(map(can_adopt, parts)):
             self._sums = Gradients(*parts)  # saves a pass, and the memory of the sums
         else:
             self._sum_rows(result)

@@ -1,6 +1,6 @@
 """Choosing how to cut the backward pass so that it fits a memory budget. No tasks are created."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from math import isqrt, prod
@@ -111,10 +111,10 @@ class BackwardCandidate:
 
     @property
     def gradient_bytes(self) -> int:
-        """Bytes of the gradients: the sums, and their copies in the dtype of the inputs if that is a different one."""
+        """Bytes of new gradients: the sums, and their copies in the dtype of the inputs if that is a different one."""
         p = self.problem
         a, n = DTYPES[p.accumulator_dtype].itemsize, sum(map(prod, p.input_shapes.values()))
-        n_bytes = n * (a if p.itemsize == a else a + p.itemsize)
+        n_bytes = n * (a if p.itemsize == a else a + p.itemsize) if self.setting.output == "new" else 0
         if self.bias is not None:
             n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
         return n_bytes
@@ -170,7 +170,7 @@ class BackwardCandidate:
 
 
 def plan_within(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None, has_rest: bool
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input], bias: BiasShape | None, has_rest: bool
 ) -> Plan:
     """Return the plan of the candidate with the lowest predicted run time among those that fit the budget.
 
@@ -180,8 +180,8 @@ def plan_within(
         Problem of the forward pass.
     scheduler : Scheduler
         Scheduler with a memory budget. Its strategy, workers and setting restrict the candidates.
-    inputs : sequence of Input
-        Inputs that are read, beginning with q, k and v.
+    inputs : mapping of str to Input
+        Inputs that are read, by the names of the arguments.
     bias, has_rest
         See `BackwardCandidate`.
 
@@ -201,7 +201,9 @@ def plan_within(
     candidates = (family.at(W) for family in families for W in family.choices(workers))
     least_bytes, least = min(((candidate.projected_bytes(), candidate) for candidate in candidates), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
-    remedy = f"raise it: the gradients themselves take {format_bytes(least.gradient_bytes)}"
+    remedy = "raise it"
+    if least.gradient_bytes:
+        remedy += f": the gradients themselves take {format_bytes(least.gradient_bytes)}"
     raise BudgetError.of("memory", rule, format_bytes(memory), remedy)
 
 
@@ -241,12 +243,14 @@ class _Family:
 
 
 def _families(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Sequence[Input], bias: BiasShape | None, has_rest: bool
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input], bias: BiasShape | None, has_rest: bool
 ) -> Iterator[_Family]:
-    read_bytes, is_staged = max(x.read_bytes for x in inputs), any(x.is_staged for x in inputs)
-    memory = parse_bytes("memory", scheduler.memory)  # by which engines know that they must not run more tasks
-    setting = replace(scheduler.setting, memory=memory, read_bytes=read_bytes, cached_bytes=cached_bytes(inputs))
-    setting = replace(setting, chunk=InputSource(*inputs[:3]).chunk)
+    read = inputs.values()
+    is_staged, chunk = any(x.is_staged for x in read), InputSource(inputs["q"], inputs["k"], inputs["v"]).chunk
+    setting = replace(
+        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read), chunk=chunk,
+        memory=parse_bytes("memory", scheduler.memory),  # by which engines know that they must not run more tasks
+    )  # fmt: skip
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]

@@ -1,10 +1,12 @@
 """`cqs.attention_backward`: the gradients of attention."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
 from math import prod
 from typing import Any, Literal, Never, Unpack, overload
+
+import numpy as np
 
 from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
@@ -15,6 +17,7 @@ from cqs.backward.bias import BiasShape
 from cqs.backward.budget import plan_within
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
+from cqs.backward.into import checked_into
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
@@ -43,6 +46,7 @@ _KERNELS: dict[str, Differentiate] = {"numba": differentiate_compiled, "blockwis
 class _Options(Options, total=False):
     score_mod: Callable[..., Array] | None
     dlse: Array | None
+    into: Sequence[Array] | None
 
 
 @overload
@@ -103,6 +107,7 @@ def attention_backward(
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
     return_dbias: bool = False,
+    into: Sequence[Array] | None = None,
     on_event: Emit = None,
     **unknown: Never,
 ) -> Gradients | GradientsWithBias:
@@ -146,6 +151,10 @@ def attention_backward(
     return_dbias : bool
         Whether to return the gradient of the bias as well. The bias must then be an array or a `Relative`. Within a
         task, heads that share a bias are computed by a single thread.
+    into : three NumPy arrays, optional
+        Arrays that dq, dk and dv are written to, and that are returned: float32, or float64 for float64 inputs. They do
+        not count towards `memory`, so memory maps allow gradients that are larger than the machine's memory. Their
+        contents are undefined if the call fails.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`.
 
@@ -216,15 +225,13 @@ def attention_backward(
         if scores is not None and scores.score_mod is not None:
             check_differentiable(scores.score_mod, like, problem)
         name = _kernel(kernel, namespace_of(q=like))
-        scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name))
-        read = [inputs.q, inputs.k, inputs.v, *opened.values()]
+        read = {"q": inputs.q, "k": inputs.k, "v": inputs.v, **opened}
+        sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, numbers))
+        scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
         shape = BiasShape.of(bias, problem) if is_asked else None
         has_rest = is_coarse(lse)
-        plan = (
-            cached_plan(scheduler, problem)
-            if memory is None
-            else plan_within(problem, scheduler, read, shape, has_rest)
-        )
+        is_limited = memory is not None
+        plan = plan_within(problem, scheduler, read, shape, has_rest) if is_limited else cached_plan(scheduler, problem)
         rest = None
         if has_rest:
             rest = rounding_errors(
@@ -236,13 +243,13 @@ def attention_backward(
         rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
         source = GradientSource(problem, inputs, **opened, **rows)
         worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, on_event, bias=shape)
-        adder = GradientAdder(plan, like, bias if is_asked else None)
+        adder = GradientAdder(plan, like, bias if is_asked else None, sums)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, adder.add)
         gradients = adder.result()
         if scores is not None and scores.captured is not None:
             scores.captured.keep(adder.captured)
-        return type(gradients)(*map(hand_out, gradients))
+        return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
 
 
 def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:
@@ -265,14 +272,20 @@ def _kernel(name: str, xp: Namespace) -> str:
     return "blockwise" if name == "blockwise" or lack is not None else "numba"
 
 
-def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str) -> Setting:
+def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str, has_into: bool) -> Setting:
     """Return the setting that the plan is made for."""
     threads, in_flight = concurrency(engine, like)
     is_differentiated = scores is not None and scores.score_mod is not None
     return Setting(
         kernel=kernel, threads=threads, in_flight=in_flight, changes_scores=scores is not None,
-        differentiates_scores=is_differentiated,
+        differentiates_scores=is_differentiated, output="given" if has_into else "new",
     )  # fmt: skip
+
+
+def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:
+    """Return the arrays in memory that are read beside q, k, v, the output and its gradient, by name."""
+    arrays = {"lse": lse, "dlse": dlse, "bias": bias} | {f"mask[{n}]": x for n, x in enumerate(problem.mask.arrays)}
+    return {name: ArrayInput(x) for name, x in arrays.items() if isinstance(x, np.ndarray)}
 
 
 def _check_forward(problem: AttentionProblem, like: Array, opened: dict[str, Input], lse: Array) -> None:

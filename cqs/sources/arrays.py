@@ -12,7 +12,7 @@ from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.output import steps
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "refuse_overlap"]
+__all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "check_writeable", "refuse_overlap"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -109,14 +109,19 @@ def check_out(out: Array, problem: AttentionProblem, **inputs: Array) -> None:
     allowed = sorted({problem.dtype, problem.accumulator_dtype})
     if dtype_name(out) not in allowed:
         raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(out), "reallocate it")
-    if not is_writeable(out):
-        raise OptionError.of("out", "be writeable", "a read-only array", "copy it first")
-    if overlaps_itself(out):
-        raise OptionError.of("out", "not have elements that share memory", "overlapping strides", "allocate another")
+    check_writeable(out)
     refuse_overlap(out, **inputs)
 
 
-def refuse_overlap(out: Array, **arrays: Array) -> None:
+def check_writeable(out: Array, name: str = "out") -> None:
+    """Refuse an array that is read-only, or whose elements share memory, by an `OptionError`."""
+    if not is_writeable(out):
+        raise OptionError.of(name, "be writeable", "a read-only array", "copy it first")
+    if overlaps_itself(out):
+        raise OptionError.of(name, "not have elements that share memory", "overlapping strides", "allocate another")
+
+
+def refuse_overlap(out: Array, out_name: str = "out", /, **arrays: Array) -> None:
     """Refuse an `out` that shares memory with an array that is read while `out` is written.
 
     Raises
@@ -126,8 +131,8 @@ def refuse_overlap(out: Array, **arrays: Array) -> None:
     """
     for name, array in arrays.items():
         if may_overlap(out, array):
-            rule = f"not share memory with `{name}`, which is still read while `out` is written"
-            raise OptionError.of("out", rule, "an overlapping array", "allocate another")
+            rule = f"not share memory with `{name}`, which is still read while `{out_name}` is written"
+            raise OptionError.of(out_name, rule, "an overlapping array", "allocate another")
 
 
 def allocate_out(problem: AttentionProblem, like: Array) -> Array:

@@ -18,7 +18,7 @@ from cqs.sources.zarrs import directory_of
 __all__ = ["is_in", "refuse_shared"]
 
 
-def refuse_shared(out: Any, inputs: Mapping[str, Input]) -> None:
+def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") -> None:
     """Refuse an output that is also an input, or that contains one.
 
     Parameters
@@ -27,6 +27,8 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input]) -> None:
         The output.
     inputs : mapping of str to Input
         What is read while the output is written, by the names of the arguments.
+    out_name : str
+        Name of the output's argument.
 
     Raises
     ------
@@ -42,7 +44,7 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input]) -> None:
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
         if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
             rule = f"not be an input: `{name}` is still read while it is written"
-            raise OptionError.of("out", rule, str(places[0] if places else out), "write to another file")
+            raise OptionError.of(out_name, rule, str(places[0] if places else out), "write to another file")
 
 
 def _sources_of(array: Any) -> list[Any]:

@@ -1,0 +1,43 @@
+"""Arrays of the caller that the gradients are summed in, such as memory maps of files."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from cqs.backend.arrays import namespace_of
+from cqs.backward.gradients import Gradients
+from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.problem import AttentionProblem, dtype_name
+from cqs.sources import ArrayInput, Input, like_of, refuse_overlap
+from cqs.sources.arrays import check_writeable
+from cqs.sources.overlap import refuse_shared
+
+__all__ = ["checked_into"]
+
+
+def checked_into(into: Any, problem: AttentionProblem, read: Mapping[str, Input]) -> Gradients:
+    """Return the `into` of `cqs.attention_backward`, given all that the call reads, by name. Nothing is written yet.
+
+    Raises
+    ------
+    OptionError, ShapeError, DTypeError, BackendError
+        If it is not three writeable NumPy arrays for the sums, which share no memory or file with any other.
+    """
+    if not isinstance(into, tuple | list) or len(into) != 3 or not all(isinstance(x, np.ndarray) for x in into):
+        got = ", ".join(type(x).__name__ for x in (into if isinstance(into, tuple | list) else [into])) or "none"
+        remedy = "for files, give what `np.lib.format.open_memmap(path, 'w+', dtype, shape)` returns"
+        raise OptionError.of("into", "be three NumPy arrays, for dq, dk and dv", got, remedy)
+    others, dtype = dict(read), problem.accumulator_dtype
+    for n, (x, (of, shape)) in enumerate(zip(into, problem.input_shapes.items(), strict=True)):
+        name = f"into[{n}]"
+        namespace_of(**{"q": like_of(read["q"]), name: x})
+        if x.shape != shape:
+            raise ShapeError.of(name, f"have the shape of {of}, {shape}", x.shape, "reallocate it")
+        if dtype_name(x) != dtype:
+            raise DTypeError.of(name, f"be of type {dtype}, in which gradients are summed", x.dtype, "reallocate it")
+        check_writeable(x, name)
+        refuse_overlap(x, name, **{other: y.array for other, y in others.items() if isinstance(y, ArrayInput)})
+        refuse_shared(x, others, name)
+        others[name] = ArrayInput(x)
+    return Gradients(*into)

@@ -1,0 +1,73 @@
+"""Gradients that are summed in arrays of the caller: the same bits, no memory of the budget, no input overwritten."""
+
+import re
+import tracemalloc
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from allocations import traced
+
+import cqs
+from cqs.errors import CQSError
+from cqs.masks import SlidingWindow
+from cqs.testing import assert_exact_gradients
+
+
+def arguments(*shape: int, dtype: str = "float32", **options: Any) -> list[np.ndarray]:
+    """Return dout, q, k, v, out and lse."""
+    dout, q, k, v = np.random.default_rng(0).standard_normal((4, *shape)).astype(dtype)
+    return [dout, q, k, v, *cqs.attention(q, k, v, return_lse=True, **options)]
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_given_arrays_get_the_same_numbers_whatever_they_held(dtype: str, workers: int) -> None:
+    given = arguments(2, 3, 100, 8, dtype=dtype, is_causal=True)
+    into = [np.full((2, 3, 100, 8), np.nan, given[-1].dtype, order=order) for order in "CFC"]
+    found = cqs.attention_backward(*given, is_causal=True, workers=workers, into=into)
+    assert all(x is y for x, y in zip(found, into, strict=True))
+    expected = cqs.attention_backward(*given, is_causal=True, workers=workers)
+    assert np.array_equal(np.array(found, dtype), expected)
+
+
+def test_gradients_in_files_may_be_larger_than_the_budget(tmp_path: Path) -> None:
+    mask, shape = SlidingWindow(64), (4, 12_000, 32)  # 18 MB of gradients
+    given = arguments(*shape, mask=mask)
+    expected = cqs.attention_backward(*given, mask=mask)
+    into = [np.lib.format.open_memmap(tmp_path / f"d{name}.npy", "w+", np.float32, shape) for name in "qkv"]
+    with traced():
+        cqs.attention_backward(*given, mask=mask, memory="8 MiB", into=into)
+        assert tracemalloc.get_traced_memory()[1] <= 8 << 20
+    np.testing.assert_allclose([np.load(tmp_path / f"d{name}.npy") for name in "qkv"], expected, atol=2e-5)
+
+
+def test_tensors_have_gradients_in_given_arrays_and_that_of_a_bias_as_a_tensor() -> None:
+    torch = pytest.importorskip("torch")
+    bias = np.linspace(0, 1, 50, dtype=np.float32)[None]
+    given, into = arguments(2, 50, 8, bias=bias), list(np.ones((3, 2, 50, 8), np.float32))
+    found = cqs.attention_backward(*map(torch.tensor, given), bias=torch.tensor(bias), return_dbias=True, into=into)
+    assert (found.dq is into[0], type(found.dbias)) == (True, torch.Tensor)
+    assert_exact_gradients(into, *given[:4], bias=bias)
+
+
+def test_wrong_arrays_are_refused_before_any_is_written(tmp_path: Path) -> None:
+    given, (a, b, c) = arguments(2, 50, 8), np.ones((3, 2, 50, 8), np.float32)
+    np.save(tmp_path / "k.npy", given[2])
+    given[2], mapped = tmp_path / "k.npy", np.load(tmp_path / "k.npy", mmap_mode="r+")
+    for into, words in [
+        (a, "`into` must be three NumPy arrays, for dq, dk and dv, got ndarray; for files"),
+        (["dq.npy", b, c], "got str, ndarray, ndarray"),
+        ([a, b, c[:1]], "`into[2]` must have the shape of v, (2, 50, 8), got (1, 50, 8)"),
+        ([a, b.astype(float), c], "`into[1]` must be of type float32"),
+        ([a, b, np.broadcast_to(c, c.shape)], "`into[2]` must be writeable"),
+        ([a, b, a], "`into[2]` must not share memory with `into[0]`"),
+        ([a, b, given[0]], "`into[2]` must not share memory with `dout`"),
+        ([a, mapped, c], "`into[1]` must not be an input: `k`"),
+    ]:
+        with pytest.raises(CQSError, match=re.escape(words)):
+            cqs.attention_backward(*given, into=into)
+    with pytest.raises(CQSError, match=re.escape("`into[0]` must not share memory with `bias`")):
+        cqs.attention_backward(*given, bias=a.reshape(2, 400, 1)[:, :50], into=[a, b, c])
+    assert (a == 1).all()
