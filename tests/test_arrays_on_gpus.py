@@ -101,3 +101,11 @@ def test_functions_may_answer_with_tensors_on_the_gpu(on_gpu: Any) -> None:
         x, x, x, mask=Predicate(lambda b, h, i, j: there[i] == there[j]), score_mod=lambda s, b, h, i, j: 2 * s
     )
     assert_exact(out.cpu().numpy(), X, X, X, mask=documents[:, None] == documents, scale=2 * 8**-0.5)
+
+
+def test_a_model_may_pass_a_mask_on_the_gpu(on_gpu: Any) -> None:
+    transformers = pytest.importorskip("transformers", minversion="5.4")
+    cqs.huggingface.register()
+    x, seen = on_gpu.of(X[None]), np.random.default_rng(0).random((1, 1, 600, 600)) < 0.5
+    out, _ = transformers.AttentionInterface()["cqs"](None, x, x, x, on_gpu.of(seen))
+    assert_exact(out.cpu().numpy()[0].swapaxes(0, 1), X, X, X, mask=seen[0])
