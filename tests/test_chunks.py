@@ -12,7 +12,7 @@ import pytest
 import zarr
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import BudgetError, OptionError
 from cqs.masks import SlidingWindow
 from cqs.schedule import Grain
 from cqs.schedule.chunks import writes_of_chunk
@@ -137,3 +137,8 @@ def test_an_output_that_a_dask_array_was_made_from_is_refused(kind: str, tmp_pat
 def test_dask_arrays_are_computed_and_checked() -> None:
     inputs = [da.from_array(x[0], chunks=(3, 32, 32)) for x in (Q, K, V)]
     assert verify_rows(cqs.attention(*inputs), *inputs).passed
+
+
+def test_a_budget_that_chunks_exceed_says_so() -> None:
+    with pytest.raises(BudgetError, match=r"raise it, or use smaller chunks: reading and writing one takes 9\.0 MiB"):
+        cqs.plan(Q, da.from_array(K, chunks=-1), V, memory="8 MiB")

@@ -203,7 +203,8 @@ def test_files_that_may_not_be_read(files: list[Path]) -> None:
 
 
 def test_other_kinds_of_files_are_refused_with_the_way_out(files: list[Path], tmp_path: Path) -> None:
-    for name, words in {"x.npz": "np.load", "x.h5": "h5py.File", "x.hdf5": "datasets"}.items():
+    remedies = {"x.npz": "np.load", "x.h5": "h5py.File", "x.hdf5": "datasets", "x.pt": "torch.load"}
+    for name, words in (remedies | {"x.safetensors": "safe_open"}).items():
         with pytest.raises(OptionError, match=words):
             cqs.attention(files[0], tmp_path / name, files[2])
     (tmp_path / "x.txt").write_text("1 2 3")

@@ -338,6 +338,8 @@ def too_small(
     remedies = ["raise it"]
     if workers is not None:
         remedies.append("leave `workers` out to let cqs choose")
+    if 2 * setting.read_bytes > least_bytes:
+        remedies.append(f"use smaller chunks: reading and writing one takes {format_bytes(setting.read_bytes)}")
     if setting.output == "new" and not setting.devices:
         remedies.append("give `out=` an array or a file, which does not count")
     return BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))

@@ -31,7 +31,12 @@ __all__ = ["NOWHERE", "Target", "like_of", "open_input", "open_inputs", "open_ou
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
 
 PathLike = str | os.PathLike[str]
-_HDF5 = (".h5", ".hdf5", ".he5", ".nc")
+_OTHER_FORMATS = {  # and how to open them
+    ".npz": "load it with `np.load(path)` and give its arrays, or save them as .npy files",
+    ".safetensors": "give its tensors, as in `safetensors.safe_open(path, 'pt').get_tensor(name)`",
+    **dict.fromkeys((".pt", ".pth"), "give its tensors, which `torch.load(path, mmap=True)` maps into memory"),
+    **dict.fromkeys((".h5", ".hdf5", ".he5", ".nc"), "open it with `h5py.File(path)` and give its datasets"),
+}
 
 
 def open_inputs(q: Any, k: Any, v: Any) -> InputSource:
@@ -85,12 +90,8 @@ def open_input(name: str, x: Any) -> Input:
 def _open_path(name: str, path: PathLike) -> Input:
     refuse_url(name, path, "open it with `zarr.open_array`, and give the array")
     refuse_pipe(name, path)
-    suffix = Path(path).suffix
-    if suffix == ".npz":
-        remedy = "load it with `np.load(path)` and give its arrays, or save them as .npy files"
-        raise OptionError.of(name, "be an array or a .npy file", os.fspath(path), remedy)
-    if suffix in _HDF5:
-        remedy = "open it with `h5py.File(path)` and give its datasets"
+    remedy = _OTHER_FORMATS.get(Path(path).suffix)
+    if remedy is not None:
         raise OptionError.of(name, "be an array, a .npy file or a Zarr array", os.fspath(path), remedy)
     return ZarrInput.open(path) if is_zarr_path(path) else NpyInput(path)
 
