@@ -84,6 +84,6 @@ def choose_place(
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
     in_place = replace(
         setting, threads=threads, in_flight=in_flight, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
-        chunk=source.chunk, out_chunk=target.chunk,
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
     )  # fmt: skip
     return Place(runner, in_place, memory)

@@ -152,7 +152,7 @@ class Worker:
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the queries, keys and values of one task, to be sent to another process.
 
-        Its arrays are views, and a pickle of it has about 1/sqrt(W) of their bytes. This applies to NumPy arrays. Other
+        Its arrays are views, and a pickle of it has `Plan.held_bytes` of them. This applies to NumPy arrays. Other
         inputs, sources of your own, masks and biases stay as they are. The new worker also runs the parts that
         `cqs.divide` makes of the task, and raises an `OptionError` if it is asked for other tokens.
 

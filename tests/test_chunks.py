@@ -142,3 +142,14 @@ def test_dask_arrays_are_computed_and_checked() -> None:
 def test_a_budget_that_chunks_exceed_says_so() -> None:
     with pytest.raises(BudgetError, match=r"raise it, or use smaller chunks: reading and writing one takes 9\.0 MiB"):
         cqs.plan(Q, da.from_array(K, chunks=-1), V, memory="8 MiB")
+
+
+def test_blocks_that_suit_the_queries_do_not_cut_the_chunks_of_keys_and_values() -> None:
+    q, k = (zarr.create_array({}, shape=(64, 8, 256, 64), dtype="f4", chunks=(*n, 256, 64)) for n in ((16, 1), (1, 8)))
+    plan = cqs.plan(q, k, k, memory="32 MiB", out=np.empty(q.shape, "f4"))
+    assert plan.grain.kv_heads == 8
+
+
+def test_blocks_have_the_heads_of_a_chunk_if_they_fit() -> None:
+    x = zarr.create_array({}, shape=(12, 2048, 64), dtype="f4", chunks=(4, 256, 64))
+    assert cqs.plan(x, x, x, memory="20 MiB", out=np.empty(x.shape, "f4")).grain.kv_heads == 4

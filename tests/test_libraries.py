@@ -229,6 +229,7 @@ def test_causal_masks_of_torch_are_rules(variant: str) -> None:
             call(q, k, v, bias=mask)
         combined = cqs.masks.SlidingWindow(99, 99) & mask
         torch.testing.assert_close(call(q, k, v, mask=combined), expected)
+        assert cqs.masks.mask_from_dict(combined.to_dict()) == combined  # as `torch.export` needs
         for wrong in (mask, combined) if variant == "causal_lower_right" else ():
             with pytest.raises(cqs.errors.ShapeError, match="made for 19 queries and 50 keys, got one for 20 and 50"):
                 call(q[:, 1:], k, v, mask=wrong)

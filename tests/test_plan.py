@@ -94,7 +94,8 @@ def test_text_that_is_no_plan_is_refused(text: str) -> None:
     ("part", "name", "value"),
     [
         *(("setting", "threads", value) for value in (None, 0, "2")),
-        *(("setting", name, "x") for name in ("keeps_lse", "output_dtype", "chunk", "memory")),
+        *(("setting", name, "x") for name in ("keeps_lse", "output_dtype", "key_chunk", "memory")),
+        ("setting", "query_chunk", [2]),
         ("grain", "block_bytes", None),
         ("problem", "scale", "1"),
         ("problem", "mask", Causal([1] * 5).to_dict()),

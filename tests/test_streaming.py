@@ -50,5 +50,6 @@ def test_a_small_budget_is_not_all_spent_on_blocks_of_scores() -> None:
     N = 40_000
     problem = cqs.plan(*[(1, N, 64)] * 3, is_causal=True).problem
     on_disk = Setting("numba", threads=2, in_flight=1, is_staged=True, output="written", keeps_lse=False)
-    plan = cqs.Scheduler(memory="16 MiB", setting=replace(on_disk, chunk=(1, 2048), read_bytes=2 << 20)).plan(problem)
+    on_disk = replace(on_disk, query_chunk=(1, 2048), key_chunk=(1, 2048), read_bytes=2 << 20)
+    plan = cqs.Scheduler(memory="16 MiB", setting=on_disk).plan(problem)
     assert plan.traffic.read <= 6 * problem.input_bytes(N, N)

@@ -14,7 +14,7 @@ from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Scheduler, Setting
 from cqs.schedule.budget import HeadChoice, cover_size, format_bytes_up, head_choices, settings_within, worker_choices
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.chunks import reads_of_chunk
+from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
@@ -131,16 +131,14 @@ class BackwardCandidate:
         )
 
     def _decoding_seconds(self) -> float:
-        """Predict the time to read inputs that are stored in chunks. The output and its gradient count as alike."""
+        """Predict the time to read inputs that are stored in chunks. The output and its gradient count as q."""
         p, grain, setting = self.problem, self.grain, self.setting
-        if not setting.chunk:
+        if not setting.chunks:
             return 0.0
         size = cover_size(self.workers) if self.strategy == "cqs" else 0
         reads = estimated_reads(p, self.strategy, self.workers, size, grain, setting)
-        n_bytes = p.input_bytes(reads.queries, reads.keys)
-        n_bytes += 2 * reads.queries * p.n_batch_heads * p.value_width * p.itemsize
-        stored, n_slices = reads_of_chunk(p, grain, reads, setting.chunk), reads.slices * n_head_blocks(p, grain)
-        return decoding_seconds(stored * n_bytes, n_slices, Rates.typical(setting))
+        n_bytes = read_of_chunks(p, grain, reads, setting, more_width=2 * p.value_width)
+        return decoding_seconds(n_bytes, reads.slices * n_head_blocks(p, grain), Rates.typical(setting))
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""
@@ -245,10 +243,11 @@ class _Family:
 def _families(
     problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input], bias: BiasShape | None, has_rest: bool
 ) -> Iterator[_Family]:
-    read = inputs.values()
-    is_staged, chunk = any(x.is_staged for x in read), InputSource(inputs["q"], inputs["k"], inputs["v"]).chunk
+    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs["v"])
+    is_staged = any(x.is_staged for x in read)
     setting = replace(
-        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read), chunk=chunk,
+        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
         memory=parse_bytes("memory", scheduler.memory),  # by which engines know that they must not run more tasks
     )  # fmt: skip
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time

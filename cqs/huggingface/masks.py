@@ -17,6 +17,7 @@ __all__ = ["carried", "mask_of"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
+_MOST_ENTRIES = 8  # that count for the size of a mask; many short texts take less time with an array
 _UNSKIPPED = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
 
 
@@ -77,7 +78,7 @@ def _mask(
 ) -> Mask | Array:
     """Return the mask of some tokens; see `mask_of`."""
     rule, arguments = _rule(mask_function, queries, keys), {"batch_size": batch_size, "mask_function": mask_function}
-    if rule is None and batch_size * len(queries) * len(keys) > _MOST_PAIRS:
+    if rule is None and min(batch_size, _MOST_ENTRIES) * len(queries) * len(keys) > _MOST_PAIRS:
         rule = _of_ranges(queries, keys, **arguments, **options)
     if rule is None:
         return _transformers_mask("sdpa_mask", queries, keys, attention_mask=attention_mask, **arguments, **options)
@@ -156,7 +157,8 @@ def _of_ranges(queries: range, keys: range, **arguments: Any) -> Mask | None:
     """Evaluate a mask function for some queries at a time; None unless each sees consecutive keys. O(B T S) time."""
     n_entries = arguments["batch_size"]
     bounds = np.empty((2, n_entries, 1, len(queries)), np.int64)
-    for cut in even_cuts(len(queries), max(_MOST_PAIRS // (n_entries * len(keys)), 1)):
+    cuts = even_cuts(len(queries), max(_MOST_PAIRS // (n_entries * len(keys)), 1))
+    for cut in reversed(cuts):  # the last queries see most, and so are the first to show gaps
         rows = slice(cut.start, cut.stop)
         seen = _transformers_mask("sdpa_mask", queries[rows], keys, **arguments).cpu().numpy()
         if seen.dtype != bool or seen.shape != (n_entries, 1, len(cut), len(keys)):

@@ -8,6 +8,7 @@ from cqs.masks.algebra import And, Not, Or
 from cqs.masks.arbitrary import Dense, Predicate
 from cqs.masks.bands import Causal, NoMask, PrefixLM, Sinks, SlidingWindow
 from cqs.masks.blocks import Blocks
+from cqs.masks.conversion import LowerRight
 from cqs.masks.documents import Documents
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import KeyLengths
@@ -38,7 +39,7 @@ __all__ = [
 
 _KINDS: dict[str, type[Mask]] = {
     cls.__name__: cls
-    for cls in (NoMask, Causal, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Random, And, Or, Not)
+    for cls in (NoMask, Causal, LowerRight, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Random, And, Or, Not)
 }
 
 

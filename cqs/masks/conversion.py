@@ -14,7 +14,7 @@ from cqs.masks.blocks import Blocks
 from cqs.masks.mask import Mask
 from cqs.types import Booleans
 
-__all__ = ["as_mask", "is_causal_bias"]
+__all__ = ["LowerRight", "as_mask", "is_causal_bias"]
 
 _EXAMPLES = {
     "Blocks": "Blocks(layout, size=128)",
@@ -39,7 +39,7 @@ def as_mask(name: str, value: Any) -> Mask:
         return value
     if is_causal_bias(value):
         T, S = value.seq_len_q, value.seq_len_kv
-        return _LowerRight(S - T, (T, S)) if value.variant.name == "LOWER_RIGHT" else Causal()
+        return LowerRight(S - T, T) if value.variant.name == "LOWER_RIGHT" else Causal()
     if callable(getattr(value, "mask_mod", None)):
         return _of_block_mask(value)
     if isinstance(value, type) and issubclass(value, Mask):
@@ -61,15 +61,16 @@ def is_causal_bias(value: Any) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _LowerRight(Causal):
-    """PyTorch's `causal_lower_right` for a number of queries and of keys."""
+class LowerRight(Causal):
+    """PyTorch's `causal_lower_right` for `n_queries` queries and `n_queries + offset` keys."""
 
-    lengths: tuple[int, int] = (0, 0)
+    n_queries: int = 0
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Return plain `Causal`, or raise a `ShapeError` if these lengths have another diagonal."""
         if self.offset != n_keys - n_queries:
-            rule, got = f"be made for {n_queries} queries and {n_keys} keys", "one for {} and {}".format(*self.lengths)
+            rule = f"be made for {n_queries} queries and {n_keys} keys"
+            got = f"one for {self.n_queries} and {self.n_queries + self.single_offset}"
             raise ShapeError.of("mask", rule, got, "make it again, or give `cqs.masks.Causal(offset)`")
         return Causal(self.offset)
 

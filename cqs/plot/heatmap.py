@@ -1,5 +1,6 @@
 """A heatmap of attention weights: one head of the result of `cqs.attention_map`."""
 
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -17,8 +18,8 @@ _OF_PIXELS = 0.7  # share of the pixels of the Axes that is left beside the colo
 def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = None) -> Any:
     """Draw an attention map as an image on a logarithmic scale; zeros, such as masked weights, are grey.
 
-    If there are more bins than pixels at the figure's size and `dpi`, neighbours are shown by their largest weight. So
-    a single key that gets much attention stays visible.
+    If there are more bins than pixels, neighbours are shown by their largest weight, so that a single important
+    key stays visible. For a finer picture, raise the figure's `dpi`, or `rcParams["savefig.dpi"]`, beforehand.
 
     Parameters
     ----------
@@ -44,9 +45,11 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
         raise ShapeError.of("weights", "have two axes, queries and keys", f"shape {weights.shape}", remedy)
     ax = axes(ax, 4.6, 4.2)
     plt = pyplot()
-    for axis, n_pixels in enumerate(ax.get_window_extent().size[::-1]):
-        n_shown = min(max(int(_OF_PIXELS * n_pixels), 1), weights.shape[axis])
-        weights = np.maximum.reduceat(weights, np.arange(n_shown) * weights.shape[axis] // n_shown, axis)
+    saved = plt.rcParams["savefig.dpi"]
+    finer = 1 if saved == "figure" else max(saved / ax.figure.dpi, 1)
+    for axis, n_pixels in enumerate(ax.get_window_extent().size[::-1] * finer * _OF_PIXELS):
+        step = ceil(weights.shape[axis] / max(n_pixels, 1))
+        weights = np.maximum.reduceat(weights, np.arange(0, weights.shape[axis], step), axis)
     most = weights.max() if weights.max() > 0 else 1.0
     colours = plt.colormaps["viridis"].with_extremes(bad=EMPTY)
     image = ax.imshow(

@@ -295,7 +295,7 @@ def worker_choices(problem: AttentionProblem, strategy: str) -> Sequence[int]:
 def head_choices(problem: AttentionProblem, setting: Setting) -> list[HeadChoice]:
     """Return what to try: all batch entries, fewer if they are small, one; then half of its key heads, ..., one."""
     kv_heads, n_entries = problem.n_kv_heads if problem.n_batch_heads else 1, prod(problem.batch)
-    choices = [HeadChoice(), *_of_chunks(problem, setting.chunk), *_of_chunks(problem, setting.out_chunk)]
+    choices = [HeadChoice(), *(choice for chunk in setting.chunks for choice in _of_chunk(problem, chunk))]
     if n_entries > 1:
         flops = 2 * problem.n_heads * problem.n_queries * problem.n_keys * (problem.width + problem.value_width)
         entries = max(problem.batch) if flops <= _SMALL_ENTRY else 1
@@ -309,13 +309,12 @@ def head_choices(problem: AttentionProblem, setting: Setting) -> list[HeadChoice
     return list(dict.fromkeys(reversed(choices)))[::-1]  # the last one needs the least memory
 
 
-def _of_chunks(problem: AttentionProblem, chunk: tuple[int, ...]) -> list[HeadChoice]:
-    """Return the heads of a chunk with all, half and a quarter of its batch entries, if it has several."""
-    axis = longest_axis(problem.batch)
-    if not chunk or axis is None or chunk[axis] == 1 or not problem.n_batch_heads:
+def _of_chunk(problem: AttentionProblem, chunk: tuple[int, ...]) -> list[HeadChoice]:
+    """Return the heads of a chunk, with all, half and a quarter of its batch entries."""
+    if not problem.n_batch_heads:
         return []
-    kv_heads = -(-chunk[-2] * problem.n_kv_heads // problem.n_heads)
-    return [HeadChoice(kv_heads, -(-chunk[axis] // n)) for n in (1, 2, 4)]
+    kv_heads, axis = -(-chunk[-2] * problem.n_kv_heads // problem.n_heads), longest_axis(problem.batch)
+    return [HeadChoice(kv_heads, 1 if axis is None else -(-chunk[axis] // n)) for n in (1, 2, 4)]
 
 
 def too_small(
@@ -340,6 +339,8 @@ def too_small(
         remedies.append("leave `workers` out to let cqs choose")
     if 2 * setting.read_bytes > least_bytes:
         remedies.append(f"use smaller chunks: reading and writing one takes {format_bytes(setting.read_bytes)}")
+    if 2 * setting.cached_bytes > least_bytes:
+        remedies.append(f"open files with a smaller `rdcc_nbytes`: HDF5 keeps {format_bytes(setting.cached_bytes)}")
     if setting.output == "new" and not setting.devices:
         remedies.append("give `out=` an array or a file, which does not count")
     return BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))

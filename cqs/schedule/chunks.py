@@ -6,29 +6,38 @@ The shape of a chunk is given as `(*B, H, tokens)`, in query heads. It is empty 
 from math import lcm, prod
 
 from cqs.problem import AttentionProblem
-from cqs.schedule.settings import Grain, block_steps
+from cqs.schedule.settings import Grain, Setting, block_steps
 from cqs.schedule.traffic import TaskReads
 
-__all__ = ["reads_of_chunk", "writes_of_chunk"]
+__all__ = ["read_of_chunks", "writes_of_chunk"]
 
 Chunk = tuple[int, ...]
 
 
-def reads_of_chunk(problem: AttentionProblem, grain: Grain, reads: TaskReads, chunk: Chunk) -> float:
-    """Return the size of the chunks that are read, relative to the slices that are needed of them.
+def read_of_chunks(
+    problem: AttentionProblem, grain: Grain, reads: TaskReads, setting: Setting, more_width: int = 0
+) -> float:
+    """Return the bytes of the chunks that are read, or 0 if no input has any. A query may have `more_width` numbers.
 
     Slices are assumed to begin anywhere in a chunk, and each block of heads reads all of its chunks again.
 
     >>> import numpy as np
-    >>> problem = AttentionProblem.of(*[np.empty((32, 20_000, 64))] * 3)
-    >>> reads_of_chunk(problem, Grain(kv_heads=2), TaskReads(20_000, 20_000, 0, 10, 30), (32, 1001))
+    >>> problem, chunk = AttentionProblem.of(*[np.empty((32, 20_000, 64))] * 3), (32, 1001)
+    >>> reads, setting = TaskReads(20_000, 20_000, 0, 10, 30), Setting(query_chunk=chunk, key_chunk=chunk)
+    >>> read_of_chunks(problem, Grain(kv_heads=2), reads, setting) / problem.input_bytes(20_000, 20_000)
     24.0
     """
-    if not chunk or not reads.slices:
-        return 1.0
-    slice_tokens = max((reads.queries + 2 * reads.keys) / reads.slices, 1)
-    longest = max(problem.n_queries, problem.n_keys, slice_tokens)
-    return _blocks_of_chunk(problem, grain, chunk) * min(slice_tokens + chunk[-1] - 1, longest) / slice_tokens
+    p = problem
+    if not (setting.query_chunk or setting.key_chunk) or not reads.slices:
+        return 0.0
+    n_tokens = max((reads.queries + 2 * reads.keys) / reads.slices, 1)  # of a slice
+    longest = max(p.n_queries, p.n_keys, n_tokens)
+    of_queries, of_keys = (
+        _blocks_of_chunk(p, grain, chunk) * min(n_tokens + chunk[-1] - 1, longest) / n_tokens if chunk else 1.0
+        for chunk in (setting.query_chunk, setting.key_chunk)
+    )
+    query_bytes = reads.queries * p.n_batch_heads * (p.width + more_width) * p.itemsize
+    return of_queries * query_bytes + of_keys * p.input_bytes(0, reads.keys)
 
 
 def writes_of_chunk(problem: AttentionProblem, grain: Grain, n_groups: int, chunk: Chunk) -> float:

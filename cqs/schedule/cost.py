@@ -69,8 +69,8 @@ class Run:
         Number of tasks for each block of heads, and number of blocks of heads.
     reads : TaskReads
         Kernel calls and slices for each block of heads.
-    stored : float
-        Size of the stored chunks that are read, relative to the slices that are needed of them.
+    decoded : float
+        Bytes of the chunks that are read; 0 if no input has any.
     writes : float
         Number of times that a chunk of the output is written. Each time but the first, it is read before.
     setting : Setting
@@ -90,7 +90,7 @@ class Run:
     workers: int
     blocks: int
     reads: TaskReads
-    stored: float
+    decoded: float
     writes: float
     setting: Setting
     is_streamed: bool
@@ -155,9 +155,9 @@ class Run:
 
     def _reading(self, rates: Rates) -> float:
         slices = self.reads.slices * self.blocks if self.setting.is_staged else 0
-        if not self.setting.chunk:
+        if not self.decoded:
             return self.moved.read / rates.bytes + slices * _SLICE_SECONDS
-        return decoding_seconds(self.stored * self.moved.read, slices, rates)
+        return decoding_seconds(self.decoded, slices, rates)
 
 
 def decoding_seconds(n_bytes: float, n_slices: int, rates: Rates) -> float:

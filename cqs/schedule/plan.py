@@ -167,6 +167,8 @@ class Plan(Projection):
                 raise ValueError(f"the format {values['format']!r}")
             cut, setting = Cut.from_dict(values), Setting.from_dict(values["setting"])
             problem = AttentionProblem.from_dict(values["problem"])
+            if any(len(chunk) != len(problem.lse_shape) for chunk in setting.chunks):
+                raise ValueError("the axes of the chunks")
             return cls(problem, cut.strategy, cut.workers, cut.base, cut.grain, setting)
         except CQSError:
             raise

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 
 from cqs.problem import AttentionProblem
-from cqs.schedule.chunks import reads_of_chunk, writes_of_chunk
+from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
 from cqs.schedule.cost import Rates, Run
 from cqs.schedule.memory import Footprint, SlotBytes, footprint, slot_bytes
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
@@ -79,7 +79,7 @@ class Projection(ABC):
         writes = writes_of_chunk(p, grain, n_groups, setting.out_chunk)
         return Run(
             flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,
-            reads_of_chunk(p, grain, reads, setting.chunk), writes, setting,
+            read_of_chunks(p, grain, reads, setting), writes, setting,
             is_streamed=self.grain.is_streamed, is_summed=not self.completes_each, heaviest=self._heaviest,
             n_tiles=self.workers if self.strategy in ("cqs", "ring") else 1,
         ).seconds(rates)  # fmt: skip

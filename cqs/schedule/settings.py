@@ -104,9 +104,9 @@ class Setting:
         Most bytes that reading a slice of an input needs beyond the slice itself, such as a decompressed chunk.
     cached_bytes : int
         Bytes of chunks that stay in memory between reads and writes, as in HDF5.
-    chunk, out_chunk : tuple of int
-        Shape of the largest chunks of inputs on disk, and of those of the output: `(*B, H, tokens)`, in query heads.
-        Empty if any slice can be read, or written.
+    query_chunk, key_chunk, out_chunk : tuple of int
+        Shape of the chunks on disk of q, of k or v, and of the output: `(*B, H, tokens)`, in query heads. Empty if any
+        slice can be read, or written.
     memory : int or None
         Memory budget in bytes. With devices, the budget of each device.
     devices : tuple of str
@@ -130,14 +130,15 @@ class Setting:
     has_sink_logits: bool = False
     read_bytes: int = 0
     cached_bytes: int = 0
-    chunk: tuple[int, ...] = ()
+    query_chunk: tuple[int, ...] = ()
+    key_chunk: tuple[int, ...] = ()
     out_chunk: tuple[int, ...] = ()
     memory: int | None = None
     devices: tuple[str, ...] = ()
     passed_over: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("chunk", "out_chunk", "devices"):  # JSON has lists instead of tuples
+        for name in ("query_chunk", "key_chunk", "out_chunk", "devices"):  # JSON has lists instead of tuples
             object.__setattr__(self, name, tuple(getattr(self, name)))
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
 
@@ -151,10 +152,15 @@ class Setting:
                 raise TypeError(f"`{name}` is {value!r}")
         if min(setting.threads, setting.in_flight) < 1 or setting.output_dtype not in (None, *DTYPES):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
-        are_sizes = all(type(n) is int and n > 0 for n in (*setting.chunk, *setting.out_chunk))
+        are_sizes = all(type(n) is int and n > 0 for chunk in setting.chunks for n in chunk)
         if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
             raise ValueError("the chunks or the devices")
         return setting
+
+    @property
+    def chunks(self) -> list[tuple[int, ...]]:
+        """Shapes of the chunks of inputs and output, of those that have any."""
+        return [chunk for chunk in (self.query_chunk, self.key_chunk, self.out_chunk) if chunk]
 
     @property
     def is_one_by_one(self) -> bool:

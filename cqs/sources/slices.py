@@ -155,8 +155,8 @@ class SliceInput(OnDisk):
         """Return a slice. HDF5 reads some chunks at a time, since it takes memory for each that a read meets."""
         bounds, chunk = bounds_of(self.shape, index, start, stop), self.chunk
         array = self.array if np.dtype(self.array.dtype) == self.dtype else self.array.astype(self.dtype)
-        is_many = chunk and prod(-(-len(axis) // n) for axis, n in zip(bounds, chunk, strict=True)) > _MOST_CHUNKS
-        if not chunk or not is_many or file_of(_stored(array)) is None or stop > self.shape[-2]:
+        met = (-(-axis.stop // n) - axis.start // n for axis, n in zip(bounds, chunk or (), strict=True))
+        if not chunk or prod(met) <= _MOST_CHUNKS or file_of(_stored(array)) is None or stop > self.shape[-2]:
             return array[(*index, slice(start, stop), slice(None))]
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
         for in_array, in_rows in pieces(bounds, grown(chunk, self.shape, _MOST_CHUNKS * prod(chunk))):

@@ -143,10 +143,15 @@ class InputSource:
         return max(self.q.read_bytes, self.k.read_bytes, self.v.read_bytes)
 
     @property
-    def chunk(self) -> tuple[int, ...]:
-        """Shape of the largest chunks that the inputs are stored in; see `chunk_of`."""
-        stored = [x for x in (self.q, self.k, self.v) if getattr(x, "chunk", None)]
-        return chunk_of(max(stored, key=lambda x: prod(chunk_of(x))), self.q.shape[-3]) if stored else ()
+    def query_chunk(self) -> tuple[int, ...]:
+        """Shape of the chunks of the queries; see `Setting`."""
+        return chunk_of(self.q)
+
+    @property
+    def key_chunk(self) -> tuple[int, ...]:
+        """Shape of the chunks of the keys, or of the values if these are larger; see `Setting`."""
+        chunks = filter(None, (chunk_of(x, self.q.shape[-3]) for x in (self.k, self.v)))
+        return max(chunks, key=prod, default=())
 
     def close(self) -> None:
         """Close all inputs, each of them once."""
@@ -155,7 +160,7 @@ class InputSource:
 
 
 def chunk_of(x: Any, n_heads: int | None = None) -> tuple[int, ...]:
-    """Return the `Setting.chunk` of an input or output. For keys and values, give the number of query heads."""
+    """Return the chunk of an input or output as `Setting` has it. For k and v, give the number of query heads."""
     chunk = getattr(x, "chunk", None)
     if not chunk or 0 in x.shape:
         return ()
