@@ -50,4 +50,5 @@ class MapAdder:
         return self._sums / self._sizes[:, None]
 
     def _sum(self, result: MapResult) -> None:
-        self._sums[(..., *block_index(result.rows, result.columns))] += result.sums
+        heads = (...,) if result.task.heads is None else result.task.heads.of_queries
+        self._sums[heads][(..., *block_index(result.rows, result.columns))] += result.sums

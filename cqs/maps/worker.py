@@ -16,8 +16,8 @@ from cqs.kernels import Region
 from cqs.maps.bins import Bins
 from cqs.maps.kernel import Sums, sum_weights
 from cqs.problem import AttentionProblem
-from cqs.schedule import Bundle, Grain, Group, Task
-from cqs.schedule.task import even_cuts
+from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
+from cqs.schedule.task import even_cuts, head_in_problem
 from cqs.scores import Scores
 from cqs.sources import Input
 from cqs.sources.excerpts import keys_of_task, rows_of_task
@@ -41,7 +41,7 @@ class MapResult:
     rows, columns : int64, `(r,)` and `(c,)`
         Bins of the task's queries and keys, in increasing order.
     sums : float64, `(*B, H, r, c)`
-        Sums of weights.
+        Sums of weights, or `(*task.heads.shape, r, c)` if the task has only some heads.
     events : tuple of Event
         Events of the task, if the worker records them.
     """
@@ -106,11 +106,12 @@ class MapWorker:
         with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
             bins = self.bins[0].numbers(_tokens(task.query_groups)), self.bins[1].numbers(_tokens(task.key_groups))
             rows, columns = map(np.unique, bins)
-            p = self.problem
-            sums = np.zeros((*p.batch, p.n_heads, len(rows), len(columns)))
-            keys = {group: self.k.read(None, group.start, group.stop) for group in task.key_groups}
+            p, heads = self.problem, task.heads
+            sums = np.zeros((*(p.lse_shape[:-1] if heads is None else heads.shape), len(rows), len(columns)))
+            lead = None if heads is None else heads.of_keys
+            keys = {group: self.k.read(lead, group.start, group.stop) for group in task.key_groups}
             for bundle in task.bundles:
-                self._bundle(bundle, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
+                self._bundle(bundle, heads, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
         return MapResult(task, rows, columns, sums, tuple(events))
 
     def for_task(self, task: Task) -> Self:
@@ -120,13 +121,19 @@ class MapWorker:
         return replace(self, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
 
     def _bundle(
-        self, bundle: Bundle, keys: list[Array], task_bins: tuple[Integers, Integers], sums: Sums, threads: int
+        self,
+        bundle: Bundle,
+        block: HeadBlock | None,
+        keys: list[Array],
+        task_bins: tuple[Integers, Integers],
+        sums: Sums,
+        threads: int,
     ) -> None:
-        """Add the weights of a bundle's tiles to `sums`, for all heads."""
+        """Add the weights of a bundle's tiles to `sums`, for all heads of a block."""
         p, groups = self.problem, [strip.query for strip in bundle.strips]
         region = Region.of(bundle, p.mask, self.scores)
-        q, lse = _rows(self.q, groups), _rows(self.lse, groups)
-        rest = None if self.rest is None else _rows(self.rest, groups)
+        q, lse = _rows(self.q, block, groups), _rows(self.lse, block, groups)
+        rest = None if self.rest is None else _rows(self.rest, block, groups)
         of_tokens = tuple(
             np.searchsorted(numbers, bins.numbers(_tokens(of)))
             for numbers, bins, of in zip(task_bins, self.bins, (groups, bundle.keys), strict=True)
@@ -136,7 +143,7 @@ class MapWorker:
         def work(item: tuple[Entries, range], space: Workspace) -> None:
             b, heads = item
             index = (*b, heads.start if len(heads) == 1 else slice(heads.start, heads.stop), ...)
-            first = (*(i.start if isinstance(i, slice) else i for i in b), heads.start)
+            first = head_in_problem(block, tuple(i.start if isinstance(i, slice) else i for i in b), heads.start)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
                     q[index], lse[index][..., 0], [_keys_of(x[(*b, ...)], heads, shared) for x in keys],
@@ -146,21 +153,22 @@ class MapWorker:
                 )  # fmt: skip
 
         with compute_threads() as pool:
-            pool.share(_calls(p, region), work, threads)
+            pool.share(_calls(sums.shape[:-2], p.width, region), work, threads)
 
 
-def _calls(p: AttentionProblem, region: Region) -> list[tuple[Entries, range]]:
-    """Return the batch entries and heads of each call. Short ones with the same mask and scores share one.
+def _calls(shape: tuple[int, ...], width: int, region: Region) -> list[tuple[Entries, range]]:
+    """Return the entries and heads of `(*B, H)` in each call. Short ones with the same mask and scores share one.
 
     A call takes 0.3 ms of Python.
     """
-    numbers = max(region.n_rows, p.width, 1) * max(region.n_columns, p.width, 1)
+    *batch, H = shape
+    numbers = max(region.n_rows, width, 1) * max(region.n_columns, width, 1)
     n_heads = max(_MOST_TOGETHER // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
-    entries: list[Entries] = list(np.ndindex(*p.batch))
-    if p.batch and n_heads >= 2 * p.n_heads and region.is_shared:
-        cuts = even_cuts(p.batch[-1], n_heads // p.n_heads)
-        entries = [(*b, slice(cut.start, cut.stop)) for b in np.ndindex(*p.batch[:-1]) for cut in cuts]
-    return [(b, heads) for b in entries for heads in even_cuts(p.n_heads, n_heads)]
+    entries: list[Entries] = list(np.ndindex(*batch))
+    if batch and n_heads >= 2 * H and region.is_shared:
+        cuts = even_cuts(batch[-1], n_heads // H)
+        entries = [(*b, slice(cut.start, cut.stop)) for b in np.ndindex(*batch[:-1]) for cut in cuts]
+    return [(b, heads) for b in entries for heads in even_cuts(H, n_heads)]
 
 
 def _keys_of(keys: Array, heads: range, shared: int) -> Array:
@@ -175,6 +183,6 @@ def _tokens(groups: Sequence[Group]) -> Integers:
     return np.fromiter(chain.from_iterable(group.tokens for group in groups), np.int64)
 
 
-def _rows(source: Input, groups: Sequence[Group]) -> Array:
-    parts = [source.read(None, group.start, group.stop) for group in groups]
+def _rows(source: Input, heads: HeadBlock | None, groups: Sequence[Group]) -> Array:
+    parts = [source.read(None if heads is None else heads.of_queries, group.start, group.stop) for group in groups]
     return parts[0] if len(parts) == 1 else namespace_of(q=parts[0]).concat(parts, axis=-2)
