@@ -97,7 +97,7 @@ def attention(
         Number of tasks, W. The result is the same for every W, up to rounding. W may exceed T, but with more than about
         T/256 tasks the call gets slower. The default depends on the call. It is usually 1, and all threads share that
         task. Runs of minutes usually get 31 or more. If there are few queries and many keys, each CPU may get a task
-        of its own. Executors get `cqs.default_workers(T)`. With `memory` or `devices`, it is chosen to suit them.
+        of its own. For an executor, heads are split first. With `memory` or `devices`, it is chosen to suit them.
     memory : int or str, optional
         Maximum memory that the call may hold beyond the caller's arrays, in bytes or as text such as "256 MiB". This
         includes inputs read from disk, partial results, temporary blocks of the kernel, and the output unless `out` is

@@ -280,7 +280,8 @@ def test_an_engine_argument_may_be_nothing_an_executor_or_anything_that_runs() -
 
 def test_a_dask_client_computes_by_its_executor() -> None:
     class Client:
-        def get_executor(self) -> ShufflingExecutor:
+        def get_executor(self, pure: bool = True) -> ShufflingExecutor:
+            assert not pure, "a call that fails would cancel the same tasks of another"
             return ShufflingExecutor(0)
 
         def submit(self, function: Any, *args: Any) -> None:

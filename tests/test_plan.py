@@ -8,7 +8,6 @@ import time
 import tracemalloc
 import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import FrozenInstanceError, fields, replace
 from inspect import signature
 from types import SimpleNamespace
@@ -348,10 +347,10 @@ def test_the_same_call_again_has_the_same_plan_and_another_has_another(monkeypat
     others = [plan(99, is_causal=True, memory="64 MiB"), plan(memory="64 MiB"), plan(is_causal=True), plan(workers=7)]
     assert len({first, *others}) == 5
     assert plan(mask=np.eye(100, dtype=bool)) is not plan(mask=np.eye(100, dtype=bool))  # no array must be kept alive
-    many = plan(100_000, engine=ThreadPoolExecutor(1))
+    many = plan(100_000, kernel="blockwise", engine=cqs.engines.LocalEngine(2))
     monkeypatch.setattr("cqs.schedule.plan_cache.available_cpus", lambda: 61)
     monkeypatch.setattr("cqs.schedule.scheduler.available_cpus", lambda: 61)
-    assert plan(100_000, engine=ThreadPoolExecutor(1)).workers > many.workers
+    assert plan(100_000, kernel="blockwise", engine=cqs.engines.LocalEngine(2)).workers > many.workers
 
 
 def test_a_plan_takes_all_options_of_a_call() -> None:

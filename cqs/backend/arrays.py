@@ -38,6 +38,7 @@ __all__ = [
     "is_out_of_memory",
     "is_tensor",
     "is_writeable",
+    "limit_torch",
     "may_have_derivative",
     "may_overlap",
     "namespace_of",
@@ -178,6 +179,13 @@ def usual_threads(array: Any) -> int:
     if is_on_gpu(array):  # other threads have other current streams
         return 1
     return available_cpus(sys.modules["torch"].get_num_threads() if is_torch_array(array) else None)
+
+
+def limit_torch(n_threads: int) -> None:
+    """Let PyTorch compute on so many threads from now on, if it is imported."""
+    torch: Any = sys.modules.get("torch")
+    if hasattr(torch, "set_num_threads"):
+        torch.set_num_threads(n_threads)
 
 
 def is_of_jax(array: Any) -> bool:

@@ -1,5 +1,6 @@
 """Engines that run a plan on the threads of this machine, or on any `concurrent.futures.Executor`."""
 
+import os
 import re
 import threading
 from collections import deque
@@ -7,17 +8,18 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pickle import PicklingError
 from typing import Any, Protocol, cast
 
-from cqs.backend.arrays import is_on_gpu, usual_threads
+from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
 from cqs.checks import whole_number
 from cqs.engines.turns import Accept, Turns
 from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
 from cqs.machine import available_cpus
-from cqs.schedule import Plan, Setting
+from cqs.schedule import Plan, Setting, Task
 from cqs.types import Array
 from cqs.worker import TaskResult, Worker
 
@@ -158,8 +160,10 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                pending.append(self.executor.submit(sent.for_task(task).run, task, self.threads))
-                while len(pending) >= self._most_in_flight(plan.setting):
+                run = partial(_run_on_own_threads, os.getpid(), sent.for_task(task))
+                pending.append(self.executor.submit(run, task, self.threads))
+                most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
+                while len(pending) >= most:
                     pass_on()
             while pending:
                 pass_on()
@@ -170,6 +174,16 @@ class ExecutorEngine:
     def _most_in_flight(self, setting: Setting) -> int:
         in_flight = min(self.in_flight, setting.in_flight)
         return max(in_flight, 2 * _n_workers(self.executor)) if self._may_grow and setting.memory is None else in_flight
+
+
+def _run_on_own_threads(caller: int, worker: Worker, task: Task, threads: int) -> TaskResult:
+    """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
+
+    After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
+    """
+    if os.getpid() != caller:
+        limit_torch(threads)
+    return worker.run(task, threads)
 
 
 def _n_workers(executor: Executor) -> int:
@@ -206,8 +220,8 @@ def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
     """
     if engine is None:
         return LocalEngine(usual_threads(q))
-    if _has(engine, "get_executor"):  # Dask's `Client`
-        engine = engine.get_executor()  # type: ignore[union-attr]
+    if _has(engine, "get_executor"):  # Dask's `Client`, which would hash each task, and share it with other calls
+        engine = engine.get_executor(pure=False)  # type: ignore[union-attr]
     if isinstance(engine, Executor) or (_has(engine, "submit") and not _has(engine, "run")):
         return ExecutorEngine(cast(Executor, engine))
     if not _has(engine, "run"):

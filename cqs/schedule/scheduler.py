@@ -9,12 +9,23 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
-from cqs.schedule.budget import Candidate, best_within, format_bytes_up, of_complete_rows, settings_within, too_small
+from cqs.schedule.budget import (
+    Candidate,
+    HeadChoice,
+    best_within,
+    format_bytes_up,
+    head_choices,
+    of_complete_rows,
+    settings_within,
+    too_small,
+)
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
 from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
+from cqs.schedule.spreading import Spread, spread
+from cqs.schedule.traffic import estimated_reads
 from cqs.units import format_bytes, parse_bytes
 
 __all__ = ["STRATEGIES", "Scheduler", "default_workers"]
@@ -32,7 +43,7 @@ def default_workers(n_tokens: int, n_cpus: int | None = None) -> int:
 
     This is the smallest W >= `n_cpus` that has a perfect cover (1, 3, 7, 13, 21, 31, ...), as these read the fewest
     tokens. It is smaller if groups would have fewer than 256 tokens. `cqs.attention` uses it when each task runs on one
-    CPU, for example with an executor.
+    CPU of this machine, for example with files as inputs.
 
     >>> default_workers(100_000, n_cpus=2), default_workers(100_000, n_cpus=16), default_workers(128, n_cpus=16)
     (3, 21, 1)
@@ -57,6 +68,13 @@ def _workers_of_few_queries(problem: AttentionProblem, n_cpus: int) -> int:
     return max(min(effort(kv_heads, rows, problem.n_keys, width) // _TASK_FLOPS, n_cpus), 1)
 
 
+def _is_mostly_empty(problem: AttentionProblem, workers: int, setting: Setting) -> bool:
+    """Whether a mask leaves most rectangles of a square grid empty, as a window does, and rows can be cut instead."""
+    if problem.mask.hides_nothing or not 1 < workers <= problem.n_queries // PANEL:
+        return False
+    return 2 * estimated_reads(problem, "tiles", workers, 0, Grain(), setting).calls <= workers
+
+
 def _is_long(problem: AttentionProblem) -> bool:
     """Whether a problem takes a few CPUs a minute or more. The mask is only counted if it can change the answer."""
     width = problem.width + problem.value_width
@@ -75,7 +93,9 @@ class Scheduler:
         the tasks run:
 
         - 1 if the threads of this machine share each task, or up to one per CPU if there are too few queries to share;
-        - `default_workers(T)` if each task runs on one CPU;
+        - `default_workers(T)` if each task runs on one CPU of this machine;
+        - for an executor, the smallest that keeps its workers busy. With the strategy "auto", batch entries and heads
+          are split first, so there may be more than W tasks;
         - at least 31 if the work takes minutes or results are saved, unless groups would have fewer than 256 tokens;
         - the number that is predicted to be fastest, if there is a memory budget. Arrays in memory are still cut into
           the number of tasks above if that fits the budget.
@@ -147,13 +167,17 @@ class Scheduler:
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
         """Return the plan that is made without a budget."""
-        workers = self.workers or self._default_workers(problem)
+        if self.workers is None and self.strategy == "auto" and setting.is_of_executor:
+            workers, grain, *_ = self._spread(problem, head_choices(problem, setting))
+        else:
+            workers = self.workers or self._default_workers(problem)
+            grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
         if self._completes_rows(strategies):
             setting = replace(setting, in_flight=1)
             return _plan(problem, "tiles", workers, of_complete_rows(workers, setting), setting)
-        setting = replace(setting, in_flight=1) if workers == 1 else setting  # one task gets all threads
-        grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
-        return _plan(problem, strategies[0], workers, grain, setting)
+        if strategies[0] == "tiles" and _is_mostly_empty(problem, workers, setting):
+            grain = replace(grain, row_groups=workers)
+        return _plan(problem, strategies[0], workers, grain, _for_tasks(setting, workers, grain))
 
     def plan_cut(self, problem: AttentionProblem, cut: Cut) -> Plan:
         """Return the plan for a problem that is already cut, with as many threads as the budget allows.
@@ -164,7 +188,7 @@ class Scheduler:
             If the plan does not fit in `memory` with any number of threads. The message names the smallest budget that
             works.
         """
-        setting = replace(self.setting, in_flight=1) if cut.workers == 1 else self.setting
+        setting = _for_tasks(self.setting, cut.workers, cut.grain)
         if self.memory is None:
             return Plan(problem, cut.strategy, cut.workers, cut.base, cut.grain, setting)
         memory = parse_bytes("memory", self.memory)
@@ -210,18 +234,27 @@ class Scheduler:
 
     def _default_workers(self, problem: AttentionProblem) -> int:
         setting = self.setting
+        if setting.is_of_executor:
+            return self._spread(problem, [HeadChoice()]).workers
         n_cpus = setting.threads if setting.shares_tasks else available_cpus()
         if setting.keeps_results:  # an interruption loses only the tasks that are running
             return default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
         if setting.threads == setting.in_flight == 1:  # for example, if the arrays are on a GPU
             return 1
         if not setting.shares_tasks:
-            n_cpus = max(n_cpus, setting.in_flight // 2)  # an executor with more workers gets two tasks for each
+            n_cpus = max(n_cpus, setting.in_flight // 2)
             return max(default_workers(problem.n_queries, n_cpus), _workers_of_few_queries(problem, n_cpus))
         if _is_long(problem):  # many tasks use less memory at a time, and show progress
             n_workers = default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
             return max(n_workers, _workers_of_few_queries(problem, n_cpus))
         return _workers_of_few_queries(problem, n_cpus)
+
+    def _spread(self, problem: AttentionProblem, choices: list[HeadChoice]) -> Spread:
+        """Return the cut for the workers of an executor."""
+        n = self.setting.n_cpus
+        least_tasks = _MANY_TASKS if self.setting.keeps_results or _is_long(problem) else 1
+        most_workers = max(problem.n_queries // _LEAST_GROUP, _workers_of_few_queries(problem, n))
+        return spread(problem, choices, n, least_tasks, most_workers)
 
     def strategies_for(self, problem: AttentionProblem) -> tuple[str, ...]:
         """Return the strategies that may be used, the preferred one first."""
@@ -237,6 +270,12 @@ class Scheduler:
         if T != S:
             return ("tiles",)
         return ("cqs", "tiles") if self.workers is None else ("cqs",)
+
+
+def _for_tasks(setting: Setting, workers: int, grain: Grain) -> Setting:
+    """Return the setting for a cut: with W = 1 a task gets all threads, unless an executor shares blocks of heads."""
+    is_alone = workers == 1 and not (setting.is_of_executor and grain.kv_heads is not None)
+    return replace(setting, in_flight=1) if is_alone else setting
 
 
 def _plan(problem: AttentionProblem, strategy: str, workers: int, grain: Grain, setting: Setting) -> Plan:

@@ -168,6 +168,11 @@ class Setting:
         return self.in_flight == 1
 
     @property
+    def is_of_executor(self) -> bool:
+        """Whether several tasks are in flight, but not on the threads of this process."""
+        return self.threads == 1 and self.in_flight > 1
+
+    @property
     def n_cpus(self) -> int:
         """Number of CPUs that compute at a time. An executor gets two tasks for each of its workers."""
         return max(self.threads, self.in_flight // 2)
