@@ -71,3 +71,9 @@ def test_wrong_arrays_are_refused_before_any_is_written(tmp_path: Path) -> None:
     with pytest.raises(CQSError, match=re.escape("`into[0]` must not share memory with `bias`")):
         cqs.attention_backward(*given, bias=a.reshape(2, 400, 1)[:, :50], into=[a, b, c])
     assert (a == 1).all()
+
+
+def test_gradients_may_be_interleaved_in_one_file(tmp_path: Path) -> None:
+    given, packed = arguments(2, 50, 8), np.lib.format.open_memmap(tmp_path / "d.npy", "w+", "f4", (2, 50, 3, 8))
+    cqs.attention_backward(*given, into=[packed[:, :, i] for i in range(3)])
+    assert np.array_equal(np.moveaxis(packed, 2, 0), cqs.attention_backward(*given))

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
+from cqs.backend.arrays import may_overlap
 from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
 from cqs.sources.npy import NpyInput
@@ -97,6 +98,8 @@ def _share_bytes(a: Any, b: Any) -> bool:
     maps, ends = (_mapped(a), _mapped(b)), []
     if any(mapped is None for mapped in maps) or not is_in(*(Path(mapped.filename) for mapped in maps)):
         return False  # `is_in` also knows files that were removed after they were mapped
+    if maps[0] is maps[1]:  # whose views may be interleaved
+        return may_overlap(a, b)
     for array, mapped in zip((a, b), maps, strict=True):
         begin = mapped.offset - byte_bounds(mapped)[0]
         ends.append([begin + end for end in byte_bounds(array)])
