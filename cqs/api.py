@@ -94,10 +94,11 @@ def attention(
         Keys and values, of the same library, device and dtype as q. H must be a multiple of G: query heads h*H/G to
         (h+1)*H/G - 1 share key head h (grouped-query attention). E may differ from D, and S from T.
     workers : int, optional
-        Number of tasks, W. The result is the same for every W, up to rounding. W may exceed T, but with more than about
-        T/256 tasks the call gets slower. The default depends on the call. It is usually 1, and all threads share that
-        task. Runs of minutes usually get 31 or more. If there are few queries and many keys, each CPU may get a task
-        of its own. For an executor, heads are split first. With `memory` or `devices`, it is chosen to suit them.
+        Number of tasks, W, that the tokens are cut into. The result is the same for every W, up to rounding. W may
+        exceed T, but with more than about T/256 tasks the call gets slower. The default is usually 1, and all threads
+        share that task. Runs of minutes usually get 31 or more. If there are few queries and many keys, each CPU may
+        get a task of its own. With `memory`, `devices` or an executor, W is chosen to suit them, and there may be W
+        tasks for each of several blocks of heads.
     memory : int or str, optional
         Maximum memory that the call may hold beyond the caller's arrays, in bytes or as text such as "256 MiB". This
         includes inputs read from disk, partial results, temporary blocks of the kernel, and the output unless `out` is

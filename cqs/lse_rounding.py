@@ -43,6 +43,7 @@ def rounding_errors(
     bias: Array | ALiBi | Relative | None,
     score_mod: Callable[..., Array] | None,
     engine: Engine | Executor | None,
+    workers: int | None,
     sink_logits: Array | None = None,
     memory: int | str | None = None,
 ) -> Array:
@@ -57,8 +58,8 @@ def rounding_errors(
     lse : array, `(*B, H, T)`
         Log-sum-exps. A row gets 0 if the call gives another number. Further keys or sinks that they include, and
         that are lost in rounding, cannot be noticed.
-    softcap, bias, score_mod, engine, sink_logits, memory
-        As for `cqs.attention`.
+    softcap, bias, score_mod, engine, workers, sink_logits, memory
+        As for `cqs.attention`. With `memory`, `workers` is ignored.
 
     Returns
     -------
@@ -69,7 +70,8 @@ def rounding_errors(
     seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
     with prepare_call(
-        q, k, dummy_values(problem, lse), workers=None, mask=mask, is_causal=False, scale=problem.scale,
+        q, k, dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
+        workers=workers if memory is None else None,
         softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
         kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
     ) as call:  # fmt: skip

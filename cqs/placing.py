@@ -79,11 +79,11 @@ def choose_place(
         )
         return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory)
     runner, is_staged = default_engine if engine is None else as_engine(engine), source.is_staged
-    threads, in_flight = concurrency(runner, like, needs_little=memory is not None or is_staged)
+    at_once = concurrency(runner, like, needs_little=memory is not None or is_staged)
     read_bytes = source.read_bytes + target.write_bytes
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
     in_place = replace(
-        setting, threads=threads, in_flight=in_flight, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
+        setting, **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
         query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
     )  # fmt: skip
     return Place(runner, in_place, memory)

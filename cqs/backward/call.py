@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from math import prod
 from typing import Any, Literal, Never, Unpack, overload
 
@@ -30,7 +31,7 @@ from cqs.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.schedule import Scheduler, Setting
+from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.score_mod_gradients import check_differentiable
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
@@ -131,7 +132,7 @@ def attention_backward(
         Gradient of the loss with respect to `lse`, if the loss depends on it, for example because partial results are
         merged. By default 0.
     workers : int, optional
-        W, the number of tasks. The default is chosen as for `cqs.attention`; W may differ from the forward pass.
+        W, as for `cqs.attention`. It may differ from the forward pass.
     memory : int or str, optional
         Maximum number of bytes to hold beyond the caller's arrays, as in "2 GiB". It covers gradients, results of
         tasks, data read from files, and blocks of scores. Workers, heads per task, block size and threads are chosen to
@@ -230,12 +231,11 @@ def attention_backward(
         scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
         shape = BiasShape.of(bias, problem) if is_asked else None
         has_rest = is_coarse(lse)
-        is_limited = memory is not None
-        plan = plan_within(problem, scheduler, read, shape, has_rest) if is_limited else cached_plan(scheduler, problem)
+        plan = _plan(problem, scheduler, read, shape, has_rest)
         rest = None
         if has_rest:
             rest = rounding_errors(
-                problem, q, k, lse, softcap=softcap, bias=bias, engine=runner,
+                problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
                 score_mod=None if scores is None else scores.score_mod,
                 memory=None if memory is None else parse_bytes("memory", memory) - BYTES_PER_ROW * prod(lse.shape),
             )  # fmt: skip
@@ -274,12 +274,22 @@ def _kernel(name: str, xp: Namespace) -> str:
 
 def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str, has_into: bool) -> Setting:
     """Return the setting that the plan is made for."""
-    threads, in_flight = concurrency(engine, like)
     is_differentiated = scores is not None and scores.score_mod is not None
     return Setting(
-        kernel=kernel, threads=threads, in_flight=in_flight, changes_scores=scores is not None,
+        kernel=kernel, **concurrency(engine, like), changes_scores=scores is not None,
         differentiates_scores=is_differentiated, output="given" if has_into else "new",
     )  # fmt: skip
+
+
+def _plan(
+    problem: AttentionProblem, scheduler: Scheduler, read: dict[str, Input], bias: BiasShape | None, has_rest: bool
+) -> Plan:
+    """Return the plan; see `plan_within` for the arguments."""
+    if scheduler.memory is not None:
+        return plan_within(problem, scheduler, read, bias, has_rest)
+    if bias is not None:  # each block of heads would return all of a bias that they share, and a strategy makes none
+        scheduler = replace(scheduler, strategy=scheduler.strategies_for(problem)[0])
+    return cached_plan(scheduler, problem)
 
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:

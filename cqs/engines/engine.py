@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, TypedDict, cast
 
 from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
@@ -111,14 +111,14 @@ class LocalEngine:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorEngine:
-    """Engine that submits tasks to any `concurrent.futures.Executor`: processes, Dask's `Client.get_executor()`, MPI.
+    """Engine that submits tasks to any `concurrent.futures.Executor`: threads, processes, Dask, MPI.
 
     If the executor runs tasks in other processes, each is pickled with the tokens that it reads; see `Worker.for_task`.
 
     Parameters
     ----------
     executor : Executor
-        The executor to submit to. It is not shut down.
+        The executor to submit to, or a `Client` of Dask. It is not shut down.
     in_flight : int, optional
         Maximum number of tasks that are submitted but not yet merged. It bounds the memory of waiting results. By
         default two for each worker of the executor, including workers that join Dask during a run without a budget.
@@ -134,6 +134,8 @@ class ExecutorEngine:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_may_grow", self.in_flight is None)
+        if _has(self.executor, "get_executor"):  # Dask's `Client`; pure tasks are hashed, and shared with other calls
+            object.__setattr__(self, "executor", self.executor.get_executor(pure=False))  # type: ignore[attr-defined]
         if not _has(self.executor, "submit"):
             rule, remedy = "be a `concurrent.futures.Executor`", "as in `ExecutorEngine(ThreadPoolExecutor(4))`"
             raise OptionError.of("executor", rule, repr(self.executor), remedy)
@@ -141,6 +143,11 @@ class ExecutorEngine:
         object.__setattr__(self, "in_flight", whole_number("in_flight", in_flight, 1, "leave it out for two a worker"))
         remedy = "leave it out if the executor has a worker for each CPU"
         object.__setattr__(self, "threads", whole_number("threads", self.threads, 1, remedy))
+
+    @property
+    def n_workers(self) -> int:
+        """Number of tasks that are computed at the same time."""
+        return min(_n_workers(self.executor), self.in_flight)
 
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
         """Run tasks and pass on their results in the plan's order. Events of a task are emitted when it is done."""
@@ -220,9 +227,11 @@ def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
     """
     if engine is None:
         return LocalEngine(usual_threads(q))
-    if _has(engine, "get_executor"):  # Dask's `Client`, which would hash each task, and share it with other calls
-        engine = engine.get_executor(pure=False)  # type: ignore[union-attr]
-    if isinstance(engine, Executor) or (_has(engine, "submit") and not _has(engine, "run")):
+    if (
+        isinstance(engine, Executor)
+        or _has(engine, "get_executor")
+        or (_has(engine, "submit") and not _has(engine, "run"))
+    ):
         return ExecutorEngine(cast(Executor, engine))
     if not _has(engine, "run"):
         rule = "be an engine from `cqs.engines` or a `concurrent.futures.Executor`"
@@ -234,7 +243,15 @@ def _has(engine: object, method: str) -> bool:
     return not isinstance(engine, type) and callable(getattr(engine, method, None))
 
 
-def concurrency(engine: Engine, like: Array, needs_little: bool = False) -> tuple[int, int]:
+class Concurrency(TypedDict):
+    """The fields of a `Setting` that an engine decides."""
+
+    threads: int
+    in_flight: int
+    executor_workers: int
+
+
+def concurrency(engine: Engine, like: Array, needs_little: bool = False) -> Concurrency:
     """Return the number of threads that an engine computes on, and the number of tasks that it runs at a time.
 
     Parameters
@@ -255,8 +272,8 @@ def concurrency(engine: Engine, like: Array, needs_little: bool = False) -> tupl
         if isinstance(engine, ExecutorEngine):  # its threads have another current device and stream
             rule, remedy = "not be an executor for arrays on a GPU", "leave it out, or give NumPy arrays and `devices`"
             raise OptionError.of("engine", rule, repr(engine.executor), remedy)
-        return 1, 1  # one thread at a time uses the GPU
+        return Concurrency(threads=1, in_flight=1, executor_workers=0)  # one thread at a time uses the GPU
     if isinstance(engine, ExecutorEngine):
-        return 1, engine.in_flight
+        return Concurrency(threads=1, in_flight=engine.in_flight, executor_workers=engine.n_workers)
     threads = engine.threads if isinstance(engine, LocalEngine) else available_cpus()
-    return threads, 1 if needs_little else threads
+    return Concurrency(threads=threads, in_flight=1 if needs_little else threads, executor_workers=0)

@@ -68,7 +68,7 @@ def attention_map(
         starting with 0, for example to make each sentence a bin. With T and S, or more, the map has every single
         weight.
     workers : int, optional
-        W, the number of tasks. The default is chosen as for `cqs.attention`.
+        W, as for `cqs.attention`.
     mask, is_causal, scale, softcap, bias, score_mod, sink_logits
         As for `cqs.attention`. Sink logits are included in `lse`, and only used if that is computed here, or is huge.
         The weight of the sinks is missing in the sums of the rows.
@@ -139,9 +139,9 @@ def attention_map(
         _check_lse(problem, like, lse)
         rest = None
         if is_coarse(lse):
-            rest = ArrayInput(rounding_errors(problem, q, k, lse, engine=runner, **changes)[..., None])
-        scheduler = Scheduler(workers, strategy, setting=_setting(runner, like, scores is not None))
-        plan = cached_plan(scheduler, problem)
+            rest = ArrayInput(rounding_errors(problem, q, k, lse, engine=runner, workers=workers, **changes)[..., None])
+        setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
+        plan = cached_plan(Scheduler(workers, strategy, setting=setting), problem)
         adder = MapAdder(plan, bins)
         of_rows = ArrayInput(lse[..., None])
         worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event, rest=rest)
@@ -150,12 +150,6 @@ def attention_map(
         dtype = dtype_of(xp, problem.accumulator_dtype)
         with plain_arithmetic():  # small weights may underflow
             return hand_out(xp.asarray(adder.result(), dtype=dtype, device=like.device))
-
-
-def _setting(engine: Engine, like: Array, changes_scores: bool) -> Setting:
-    """Return the setting that the plan is made for."""
-    threads, in_flight = concurrency(engine, like)
-    return Setting(kernel="blockwise", threads=threads, in_flight=in_flight, changes_scores=changes_scores)
 
 
 def _check_lse(problem: AttentionProblem, like: Array, lse: Array) -> None:

@@ -9,7 +9,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.settings import Grain, Setting, block_steps
 from cqs.schedule.traffic import TaskReads
 
-__all__ = ["read_of_chunks", "writes_of_chunk"]
+__all__ = ["blocks_of_chunk", "read_of_chunks", "writes_of_chunk"]
 
 Chunk = tuple[int, ...]
 
@@ -33,7 +33,7 @@ def read_of_chunks(
     n_tokens = max((reads.queries + 2 * reads.keys) / reads.slices, 1)  # of a slice
     longest = max(p.n_queries, p.n_keys, n_tokens)
     of_queries, of_keys = (
-        _blocks_of_chunk(p, grain, chunk) * min(n_tokens + chunk[-1] - 1, longest) / n_tokens if chunk else 1.0
+        blocks_of_chunk(p, grain, chunk) * min(n_tokens + chunk[-1] - 1, longest) / n_tokens if chunk else 1.0
         for chunk in (setting.query_chunk, setting.key_chunk)
     )
     query_bytes = reads.queries * p.n_batch_heads * (p.width + more_width) * p.itemsize
@@ -51,10 +51,10 @@ def writes_of_chunk(problem: AttentionProblem, grain: Grain, n_groups: int, chun
     if not chunk:
         return 1.0
     T = problem.n_queries
-    return _blocks_of_chunk(problem, grain, chunk) * _parts_of_chunk(T, -(-T // n_groups), chunk[-1])
+    return blocks_of_chunk(problem, grain, chunk) * _parts_of_chunk(T, -(-T // n_groups), chunk[-1])
 
 
-def _blocks_of_chunk(problem: AttentionProblem, grain: Grain, chunk: Chunk) -> float:
+def blocks_of_chunk(problem: AttentionProblem, grain: Grain, chunk: Chunk) -> float:
     """Return the mean number of blocks of heads that have a part of a chunk."""
     if grain.kv_heads is None or not problem.n_batch_heads:
         return 1.0

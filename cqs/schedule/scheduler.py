@@ -9,23 +9,13 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
-from cqs.schedule.budget import (
-    Candidate,
-    HeadChoice,
-    best_within,
-    format_bytes_up,
-    head_choices,
-    of_complete_rows,
-    settings_within,
-    too_small,
-)
+from cqs.schedule.budget import Candidate, best_within, format_bytes_up, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
 from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
-from cqs.schedule.spreading import Spread, spread
-from cqs.schedule.traffic import estimated_reads
+from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
 from cqs.units import format_bytes, parse_bytes
 
 __all__ = ["STRATEGIES", "Scheduler", "default_workers"]
@@ -66,13 +56,6 @@ def _workers_of_few_queries(problem: AttentionProblem, n_cpus: int) -> int:
         return 1
     width = problem.width + problem.value_width
     return max(min(effort(kv_heads, rows, problem.n_keys, width) // _TASK_FLOPS, n_cpus), 1)
-
-
-def _is_mostly_empty(problem: AttentionProblem, workers: int, setting: Setting) -> bool:
-    """Whether a mask leaves most rectangles of a square grid empty, as a window does, and rows can be cut instead."""
-    if problem.mask.hides_nothing or not 1 < workers <= problem.n_queries // PANEL:
-        return False
-    return 2 * estimated_reads(problem, "tiles", workers, 0, Grain(), setting).calls <= workers
 
 
 def _is_long(problem: AttentionProblem) -> bool:
@@ -167,15 +150,15 @@ class Scheduler:
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
         """Return the plan that is made without a budget."""
-        if self.workers is None and self.strategy == "auto" and setting.is_of_executor:
-            workers, grain, *_ = self._spread(problem, head_choices(problem, setting))
+        if self.workers is None and self.strategy == "auto" and setting.executor_workers:
+            workers, grain, *_ = self._spread(problem, head_grains(problem, setting))
         else:
             workers = self.workers or self._default_workers(problem)
             grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
         if self._completes_rows(strategies):
             setting = replace(setting, in_flight=1)
             return _plan(problem, "tiles", workers, of_complete_rows(workers, setting), setting)
-        if strategies[0] == "tiles" and _is_mostly_empty(problem, workers, setting):
+        if strategies[0] == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
         return _plan(problem, strategies[0], workers, grain, _for_tasks(setting, workers, grain))
 
@@ -234,27 +217,26 @@ class Scheduler:
 
     def _default_workers(self, problem: AttentionProblem) -> int:
         setting = self.setting
-        if setting.is_of_executor:
-            return self._spread(problem, [HeadChoice()]).workers
+        if setting.executor_workers:
+            return self._spread(problem, [Grain()]).workers
         n_cpus = setting.threads if setting.shares_tasks else available_cpus()
         if setting.keeps_results:  # an interruption loses only the tasks that are running
             return default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
         if setting.threads == setting.in_flight == 1:  # for example, if the arrays are on a GPU
             return 1
         if not setting.shares_tasks:
-            n_cpus = max(n_cpus, setting.in_flight // 2)
             return max(default_workers(problem.n_queries, n_cpus), _workers_of_few_queries(problem, n_cpus))
         if _is_long(problem):  # many tasks use less memory at a time, and show progress
             n_workers = default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
             return max(n_workers, _workers_of_few_queries(problem, n_cpus))
         return _workers_of_few_queries(problem, n_cpus)
 
-    def _spread(self, problem: AttentionProblem, choices: list[HeadChoice]) -> Spread:
+    def _spread(self, problem: AttentionProblem, grains: list[Grain]) -> Spread:
         """Return the cut for the workers of an executor."""
-        n = self.setting.n_cpus
+        n, is_grid = self.setting.executor_workers, self.strategies_for(problem)[0] != "cqs"
         least_tasks = _MANY_TASKS if self.setting.keeps_results or _is_long(problem) else 1
         most_workers = max(problem.n_queries // _LEAST_GROUP, _workers_of_few_queries(problem, n))
-        return spread(problem, choices, n, least_tasks, most_workers)
+        return spread(problem, grains, n, least_tasks, most_workers, is_grid)
 
     def strategies_for(self, problem: AttentionProblem) -> tuple[str, ...]:
         """Return the strategies that may be used, the preferred one first."""
@@ -274,7 +256,7 @@ class Scheduler:
 
 def _for_tasks(setting: Setting, workers: int, grain: Grain) -> Setting:
     """Return the setting for a cut: with W = 1 a task gets all threads, unless an executor shares blocks of heads."""
-    is_alone = workers == 1 and not (setting.is_of_executor and grain.kv_heads is not None)
+    is_alone = workers == 1 and not (setting.executor_workers and grain.kv_heads is not None)
     return replace(setting, in_flight=1) if is_alone else setting
 
 

@@ -79,6 +79,8 @@ class Setting:
         Number of compute threads.
     in_flight : int
         Number of tasks that run at the same time. If 1, each task uses all threads.
+    executor_workers : int
+        Number of tasks that an executor computes at the same time; 0 without an executor.
     is_staged : bool
         Whether inputs are read into memory, for example from a file, rather than viewed in place.
     output : {"new", "given", "written"}
@@ -118,6 +120,7 @@ class Setting:
     kernel: str = "numpy"
     threads: int = field(default_factory=available_cpus)
     in_flight: int = field(default_factory=available_cpus)
+    executor_workers: int = 0
     is_staged: bool = False
     output: Literal["new", "given", "written"] = "new"
     output_dtype: str | None = None
@@ -150,7 +153,10 @@ class Setting:
             value, kind = getattr(setting, name), type(getattr(example, name))
             if type(value) is not kind and not (value is None and name in ("output_dtype", "memory")):
                 raise TypeError(f"`{name}` is {value!r}")
-        if min(setting.threads, setting.in_flight) < 1 or setting.output_dtype not in (None, *DTYPES):
+        if min(setting.threads, setting.in_flight, setting.executor_workers + 1) < 1 or setting.output_dtype not in (
+            None,
+            *DTYPES,
+        ):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
         are_sizes = all(type(n) is int and n > 0 for chunk in setting.chunks for n in chunk)
         if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
@@ -166,11 +172,6 @@ class Setting:
     def is_one_by_one(self) -> bool:
         """Whether tasks run one after the other, each on all threads."""
         return self.in_flight == 1
-
-    @property
-    def is_of_executor(self) -> bool:
-        """Whether several tasks are in flight, but not on the threads of this process."""
-        return self.threads == 1 and self.in_flight > 1
 
     @property
     def n_cpus(self) -> int:
