@@ -121,6 +121,10 @@ def test_all_workers_get_tasks_if_fewer_may_wait() -> None:
     assert len(cqs.plan(*[(8, 5000, 64)] * 3, engine=ExecutorEngine(of(8), in_flight=8))) == 8
 
 
+def test_an_executor_that_does_not_tell_its_size_has_a_worker_for_two_tasks_in_flight() -> None:
+    assert len(cqs.plan(*[(8, 5000, 64)] * 3, engine=ExecutorEngine(ShufflingExecutor(0), in_flight=64))) == 32
+
+
 def test_the_gradient_of_a_shared_bias_is_not_returned_for_each_head() -> None:
     x, bias, events = np.ones((8, 1024, 32), np.float32), np.zeros((1024, 1024), np.float32), []
     given = x, x, x, x, *cqs.attention(x, x, x, return_lse=True)

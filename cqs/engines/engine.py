@@ -139,15 +139,15 @@ class ExecutorEngine:
         if not _has(self.executor, "submit"):
             rule, remedy = "be a `concurrent.futures.Executor`", "as in `ExecutorEngine(ThreadPoolExecutor(4))`"
             raise OptionError.of("executor", rule, repr(self.executor), remedy)
-        in_flight = 2 * _n_workers(self.executor) if self.in_flight is None else self.in_flight
+        in_flight = 2 * (_n_workers(self.executor) or available_cpus()) if self.in_flight is None else self.in_flight
         object.__setattr__(self, "in_flight", whole_number("in_flight", in_flight, 1, "leave it out for two a worker"))
         remedy = "leave it out if the executor has a worker for each CPU"
         object.__setattr__(self, "threads", whole_number("threads", self.threads, 1, remedy))
 
     @property
     def n_workers(self) -> int:
-        """Number of tasks that are computed at the same time."""
-        return min(_n_workers(self.executor), self.in_flight)
+        """Number of tasks that are computed at the same time; half of `in_flight` if the executor does not tell."""
+        return min(_n_workers(self.executor) or -(-self.in_flight // 2), self.in_flight)
 
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
         """Run tasks and pass on their results in the plan's order. Events of a task are emitted when it is done."""
@@ -194,12 +194,12 @@ def _run_on_own_threads(caller: int, worker: Worker, task: Task, threads: int) -
 
 
 def _n_workers(executor: Executor) -> int:
-    """Return how many tasks an executor runs at a time; if it does not tell, the number of CPUs of this machine."""
+    """Return how many tasks an executor runs at a time; 0 if it does not tell, or has no workers yet."""
     client = getattr(executor, "_client", None)  # of Dask's executor
     if _has(client, "nthreads"):
-        return max(sum(client.nthreads().values()), 1)  # type: ignore[union-attr]
+        return int(sum(client.nthreads().values()))  # type: ignore[union-attr]
     counts = (getattr(executor, name, None) for name in ("num_workers", "_max_workers"))  # MPI's, and those of Python
-    return next((n for n in counts if isinstance(n, int) and n > 0), available_cpus())
+    return next((n for n in counts if isinstance(n, int) and n > 0), 0)
 
 
 @contextmanager
