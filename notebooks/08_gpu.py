@@ -13,10 +13,9 @@
 #
 # **Question.** How can a GPU compute and copy at once, and what do we gain?
 #
-# A GPU has its own memory. Data in the memory of the machine must first come over a link, which is slow. When does that
-# matter, and how can we hide it? You do not need a GPU: if you have one, the last pictures show it; if not, the CPU
-# takes its place. All other times are *computed* from rates that we state, and not measured. The GPU code of cqs has
-# only run in simulation so far, so on a real GPU you are its first tester.
+# A GPU has its own memory. Data must first come over a link, which is slow. When does that matter, and how can we hide
+# it? You do not need a GPU: the last pictures show yours, or else the CPU in its place. (The GPU code of cqs has only
+# run in simulation so far.) All other times are *computed* from rates that we state, and not measured.
 
 # %%
 from collections import deque
@@ -143,8 +142,7 @@ for ax, (title, (n_slots, waits)) in zip(axes, cases.items(), strict=True):
             name = "too early" if lane == "copy in" and too_early else str(i)
             spans.append(SimpleNamespace(lane=lane, name=name, kind=lane, start=first, stop=last))
     ax = timeline(spans, ax)
-    ax.set(xlabel="")
-    ax.xaxis.set_major_formatter("{x:g}")  # ticks, not seconds
+    ax.xaxis.set(label_text="", major_formatter="{x:g}")  # ticks, not seconds
     ax.set_title(f"{title}: {returned} ticks", loc="left", fontsize=10)
     due = into + computing + back + (n_tasks - 1) * (into + computing if n_slots == 1 else max(into, computing))
     assert (returned, n_early > 0) == (due, not waits and into < computing)
