@@ -43,7 +43,7 @@ def rounding_errors(
     bias: Array | ALiBi | Relative | None,
     score_mod: Callable[..., Array] | None,
     engine: Engine | Executor | None,
-    workers: int | None,
+    workers: int | None = None,
     sink_logits: Array | None = None,
     memory: int | str | None = None,
 ) -> Array:

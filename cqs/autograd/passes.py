@@ -97,7 +97,7 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
     q, k, lse = (x.detach() for x in (q, k, lse))
     given = options | changing.options()
     problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
-    names = "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
+    names = "workers", "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
     return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
 
 

@@ -33,7 +33,7 @@ def default_workers(n_tokens: int, n_cpus: int | None = None) -> int:
 
     This is the smallest W >= `n_cpus` that has a perfect cover (1, 3, 7, 13, 21, 31, ...), as these read the fewest
     tokens. It is smaller if groups would have fewer than 256 tokens. `cqs.attention` uses it when each task runs on one
-    CPU of this machine, for example with files as inputs.
+    CPU of this machine, as with the kernel "blockwise".
 
     >>> default_workers(100_000, n_cpus=2), default_workers(100_000, n_cpus=16), default_workers(128, n_cpus=16)
     (3, 21, 1)
@@ -88,6 +88,7 @@ class Scheduler:
         ring attention and tree attention do, for comparison. "auto" takes "cqs" where possible, with two exceptions if
         `workers` is not given: if the plan does not fit a budget, it takes "cqs" or "tiles", whichever is predicted to
         be faster, and if this machine computes and saves results it takes "tiles", whose tasks complete their rows.
+        It cuts only the queries if a mask would leave most of a grid empty.
     memory : int or str, optional
         Most bytes to hold beyond the caller's arrays, for example "256 MiB".
     setting : Setting, optional
@@ -158,7 +159,7 @@ class Scheduler:
         if self._completes_rows(strategies):
             setting = replace(setting, in_flight=1)
             return _plan(problem, "tiles", workers, of_complete_rows(workers, setting), setting)
-        if strategies[0] == "tiles" and are_rows_better(problem, workers, setting):
+        if self.strategy == "auto" and strategies[0] == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
         return _plan(problem, strategies[0], workers, grain, _for_tasks(setting, workers, grain))
 
