@@ -1,6 +1,7 @@
 """The backward pass under a memory budget: peak memory is at most the projection, and that is within the budget."""
 
 import re
+import threading
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ import cqs
 from cqs.backward.budget import BackwardCandidate
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError, OptionError
+from cqs.events import Event, TaskDone
 from cqs.masks import KeyLengths, Random
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
@@ -120,8 +122,16 @@ def test_no_more_is_held_than_projected(
 def test_not_much_more_is_projected_than_held(shapes: list[tuple[int, ...]], options: dict[str, Any]) -> None:
     dout, q, k, v = drawn(*shapes)
     lse = np.zeros(q.shape[:2], np.float32)
+    is_ahead = threading.Event()
+
+    def late(event: Event) -> None:  # the peak is highest if results wait for a late one, which is otherwise chance
+        if isinstance(event, TaskDone) and event.task == 4:
+            is_ahead.set()
+        elif isinstance(event, TaskDone) and event.task == 2 and options.get("workers") == 7:
+            assert is_ahead.wait(100)
+
     with plans() as chosen, tracing():
-        cqs.attention_backward(dout, q, k, v, q, lse, **options)
+        cqs.attention_backward(dout, q, k, v, q, lse, **options, on_event=late)
         peak = tracemalloc.get_traced_memory()[1]
     assert 0.4 * chosen[0].projected_bytes() < peak <= chosen[0].projected_bytes()
 
