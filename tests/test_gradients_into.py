@@ -43,6 +43,11 @@ def test_gradients_in_files_may_be_larger_than_the_budget(tmp_path: Path) -> Non
     np.testing.assert_allclose([np.load(tmp_path / f"d{name}.npy") for name in "qkv"], expected, atol=2e-5)
 
 
+def test_a_budget_that_is_too_small_for_the_gradients_names_the_remedy() -> None:
+    with pytest.raises(CQSError, match=r"the gradients themselves take .* does not count arrays given as `into`"):
+        cqs.attention_backward(*arguments(2, 50, 8), memory=1000)
+
+
 def test_tensors_have_gradients_in_given_arrays_and_that_of_a_bias_as_a_tensor() -> None:
     torch = pytest.importorskip("torch")
     bias = np.linspace(0, 1, 50, dtype=np.float32)[None]

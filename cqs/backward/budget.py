@@ -202,6 +202,8 @@ def plan_within(
     remedy = "raise it"
     if least.gradient_bytes:
         remedy += f": the gradients themselves take {format_bytes(least.gradient_bytes)}"
+    if least.setting.output == "new":
+        remedy += "; `cqs.attention_backward` does not count arrays given as `into`"
     raise BudgetError.of("memory", rule, format_bytes(memory), remedy)
 
 
