@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from cqs.problem import AttentionProblem
 from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
 from cqs.schedule.cost import Rates, Run
+from cqs.schedule.layout import GridLayout
 from cqs.schedule.memory import Footprint, SlotBytes, footprint, slot_bytes
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
@@ -74,15 +75,20 @@ class Projection(ABC):
     def _seconds(self, rates: Rates, flops: int) -> float:
         """Predict the run time on a machine with these rates, for this number of floating-point operations."""
         p, grain, setting, reads = self.problem, self.grain, self.setting, self._reads
-        is_in_groups = self.strategy in ("tiles", "ring") or setting.is_spilled  # else all rows are written together
-        n_groups = (grain.row_groups or self.workers) if is_in_groups else 1
-        writes = writes_of_chunk(p, grain, n_groups, setting.out_chunk)
+        writes = writes_of_chunk(p, grain, self._groups_written, setting.out_chunk)
         return Run(
             flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,
             read_of_chunks(p, grain, reads, setting), writes, setting,
             is_streamed=self.grain.is_streamed, is_summed=not self.completes_each, heaviest=self._heaviest,
             n_tiles=self.workers if self.strategy in ("cqs", "ring") else 1,
         ).seconds(rates)  # fmt: skip
+
+    @property
+    def _groups_written(self) -> int:
+        """Number of groups in which the rows of a block of heads reach the output."""
+        if self.strategy == "tiles":
+            return GridLayout(self.problem.n_queries, self.problem.n_keys, self.workers, self.grain.row_groups).n_rows
+        return self.workers if self.strategy == "ring" or self.setting.is_spilled else 1
 
     @property
     def _rows_pending(self) -> int:
