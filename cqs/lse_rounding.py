@@ -7,6 +7,7 @@ but `cqs.attention` does not return it. So such rows are computed again.
 
 from collections.abc import Callable
 from concurrent.futures import Executor
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from cqs.engines import Engine
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Ranges
 from cqs.problem import AttentionProblem
+from cqs.schedule.task import even_cuts
 from cqs.scores import ALiBi, Relative
 from cqs.tiler import Tiler
 from cqs.types import Array
@@ -25,12 +27,16 @@ from cqs.worker import Worker
 __all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
 
 BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp beside its call of attention; 65 measured
+_AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temporary arrays of that size
 
 
 def is_coarse(lse: Array) -> bool:
     """Whether there are `coarse_rows`. Always False on a GPU, whose kernels do not compute rounding errors."""
     xp = namespace_of(lse=lse)
-    return not (is_cupy(xp) or getattr(lse, "is_cuda", False)) and bool(xp.any(coarse_rows(lse)))
+    if is_cupy(xp) or getattr(lse, "is_cuda", False):
+        return False
+    cuts = even_cuts(lse.shape[-1], max(_AT_ONCE // max(prod(lse.shape[:-1]), 1), 1))
+    return any(bool(xp.any(coarse_rows(lse[..., cut.start : cut.stop]))) for cut in cuts)
 
 
 def rounding_errors(

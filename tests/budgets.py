@@ -1,6 +1,7 @@
 """Random calls under a memory budget, drawn by hypothesis, and functions to measure their memory."""
 
 import gc
+import re
 import tempfile
 import tracemalloc
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from allocations import traced
@@ -22,6 +24,7 @@ from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.errors import BudgetError
 from cqs.masks import Causal, Documents, KeyLengths, Mask, PrefixLM, Sinks, SlidingWindow
 from cqs.scores import ALiBi
+from cqs.second_pass import PassCandidate
 
 MIB = 1 << 20
 EXECUTOR = ThreadPoolExecutor(8)
@@ -105,6 +108,27 @@ def tracing() -> Iterator[None]:
             yield
     finally:
         gc.enable()
+
+
+@contextmanager
+def plans() -> Iterator[list[PassCandidate]]:
+    """Yield a list of the candidates for gradients or maps that are planned inside the context."""
+    chosen: list[PassCandidate] = []
+    plan = PassCandidate.plan
+
+    def noted(self: PassCandidate) -> cqs.Plan:
+        chosen.append(self)
+        return plan(self)
+
+    with patch.object(PassCandidate, "plan", noted):
+        yield chosen
+
+
+def least_named(error: BudgetError) -> str:
+    """Return the budget that an error asks for."""
+    least = re.search(r"at least ([\d.]+ \w+)", str(error))
+    assert least is not None
+    return least[1]
 
 
 def masks(T: int) -> st.SearchStrategy[Mask | None]:

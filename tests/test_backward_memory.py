@@ -1,27 +1,22 @@
 """The backward pass under a memory budget: peak memory is at most the projection, and that is within the budget."""
 
-import re
 import threading
 import tracemalloc
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from budgets import MIB, masks, padded, tracing
+from budgets import MIB, least_named, masks, padded, plans, tracing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import cqs
-from cqs.backward.budget import BackwardCandidate
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError, OptionError
 from cqs.events import Event, TaskDone
 from cqs.masks import KeyLengths, Random
-from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact_gradients
 
@@ -41,21 +36,6 @@ Arrays = list[np.ndarray]
 def drawn(*shapes: tuple[int, ...], dtype: str = "float32") -> Arrays:
     rng = np.random.default_rng(0)
     return [rng.standard_normal(shape).astype(dtype) for shape in shapes]
-
-
-@contextmanager
-def plans() -> Iterator[list[BackwardCandidate]]:
-    """Yield a list of the candidates that are planned inside the context."""
-    chosen: list[BackwardCandidate] = []
-    plan = BackwardCandidate.plan
-
-    def noted(self: BackwardCandidate) -> Plan:
-        chosen.append(self)
-        return plan(self)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(BackwardCandidate, "plan", noted)
-        yield chosen
 
 
 @st.composite
@@ -184,9 +164,7 @@ def test_the_least_that_is_named_is_enough(n_keys: int, workers: int | None) -> 
     options: dict[str, Any] = {"workers": workers, "strategy": "auto" if n_keys == 1200 else "tiles"}
     with pytest.raises(BudgetError, match=r"`memory` must be at least .*raise it: the gradients themselves take") as e:
         cqs.attention_backward(dout, q, k, v, out, lse, memory=MIB, **options)
-    least = re.search(r"at least ([\d.]+ \w+)", str(e.value))
-    assert least is not None
-    cqs.attention_backward(dout, q, k, v, out, lse, memory=least[1], **options)
+    cqs.attention_backward(dout, q, k, v, out, lse, memory=least_named(e.value), **options)
 
 
 def test_a_large_budget_takes_few_tasks() -> None:
@@ -227,3 +205,13 @@ def test_an_executor_runs_no_more_tasks_than_the_budget_has_room_for() -> None:
     with ThreadPoolExecutor(8) as executor, tracing():
         cqs.attention_backward(out, q, k, v, out, lse, memory=16 * MIB, engine=executor)
         assert tracemalloc.get_traced_memory()[1] <= 16 * MIB
+
+
+def test_the_keys_of_a_single_query_are_cut_too() -> None:
+    q, k, v = drawn((1, 1, 32), (1, 100_000, 32), (1, 100_000, 32))
+    out, lse = cqs.attention(q, k, v, return_lse=True)
+    into = [np.empty_like(x) for x in (q, k, v)]
+    with tracing():
+        found = cqs.attention_backward(out, q, k, v, out, lse, memory=6 * MIB, into=into)
+        assert tracemalloc.get_traced_memory()[1] <= 6 * MIB < k.nbytes
+    assert_exact_gradients(found, out, q, k, v)

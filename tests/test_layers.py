@@ -35,7 +35,7 @@ LAYERS = (
     ("progress", "trace", "judging", "oracle", "oracle_backward", "critical_rows", "verify", "testing", "plot"),
     ("placing",),
     ("call",),
-    ("lse_rounding",),
+    ("lse_rounding", "second_pass"),
     ("api", "backward"),
     ("autograd", "jax", "shared_job", "maps"),
     ("huggingface",),

@@ -216,7 +216,7 @@ def test_tensors_come_back_as_tensors() -> None:
         ({"q": [1, 2]}, BackendError, "`q`"),
         ({"q": "a\0.npy"}, OptionError, "`q` must be the path of a file"),
         ({"on_event": 3}, OptionError, "`on_event`"),
-        ({"memory": "1 GiB"}, OptionError, "`memory` must be an option of `attention_map`"),
+        ({"job": "map.job"}, OptionError, "`job` must be an option of `attention_map`"),
     ],
 )
 def test_bad_input_is_refused_before_anything_is_computed(change, error, words, monkeypatch) -> None:

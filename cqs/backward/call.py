@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from math import prod
 from typing import Any, Literal, Never, Unpack, overload
 
@@ -15,7 +16,7 @@ from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
 from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape
-from cqs.backward.budget import plan_within
+from cqs.backward.budget import BackwardCandidate
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
@@ -35,6 +36,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.score_mod_gradients import check_differentiable
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
+from cqs.second_pass import fastest_within
 from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
 from cqs.types import Array, InputLike, Namespace
 from cqs.units import parse_bytes
@@ -284,9 +286,9 @@ def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str, ha
 def _plan(
     problem: AttentionProblem, scheduler: Scheduler, read: dict[str, Input], bias: BiasShape | None, has_rest: bool
 ) -> Plan:
-    """Return the plan; see `plan_within` for the arguments."""
+    """Return the plan; see `fastest_within` and `BackwardCandidate` for the arguments."""
     if scheduler.memory is not None:
-        return plan_within(problem, scheduler, read, bias, has_rest)
+        return fastest_within(partial(BackwardCandidate, bias=bias, has_rest=has_rest), problem, scheduler, read).plan()
     if bias is not None:  # each block of heads would return all of a bias that they share, and a strategy makes none
         scheduler = replace(scheduler, strategy=scheduler.strategies_for(problem)[0])
     return cached_plan(scheduler, problem)

@@ -50,7 +50,7 @@ def attention_maps(
     Notes
     -----
     A map takes several times as long as the compiled attention of its layer, since array code computes it. The `memory`
-    of `register` does not limit it. Maps show weights before dropout, and have no gradients. The weights of padding
+    of `register` limits each map, too. Maps show weights before dropout, and have no gradients. The weights of padding
     that sees nothing are 0. Layers of a copy of the model are not recorded. Those that gradient checkpointing runs
     again are recorded again.
 

@@ -1,10 +1,11 @@
 """The `Tiler` of a map: it adds up the sums of tasks, each task exactly once."""
 
 import numpy as np
+import numpy.typing as npt
 
+from cqs.backend.arrays import plain_arithmetic
 from cqs.in_order import InOrder
 from cqs.maps.bins import Bins, block_index
-from cqs.maps.kernel import Sums
 from cqs.maps.worker import MapResult
 from cqs.schedule import Plan
 
@@ -24,7 +25,7 @@ class MapAdder:
 
     def __init__(self, plan: Plan, bins: tuple[Bins, Bins]) -> None:
         p = plan.problem
-        self._sizes = bins[0].sizes
+        self._sizes, self._dtype = bins[0].sizes, p.accumulator_dtype
         self._sums = np.zeros((*p.batch, p.n_heads, *map(len, bins)))
         self._results = InOrder[MapResult](plan)
 
@@ -38,8 +39,8 @@ class MapAdder:
         """
         self._results.add(result, self._sum)
 
-    def result(self) -> Sums:
-        """Return the map, `(*B, H, rows, columns)`, once all tasks have been added.
+    def result(self) -> npt.NDArray[np.floating]:
+        """Return the map, `(*B, H, rows, columns)` in the accumulator dtype, once all tasks have been added.
 
         Raises
         ------
@@ -47,7 +48,8 @@ class MapAdder:
             If a task is missing. The message names it.
         """
         self._results.check_complete()
-        return self._sums / self._sizes[:, None]
+        with plain_arithmetic():  # small weights may underflow
+            return np.divide(self._sums, self._sizes[:, None], out=np.empty(self._sums.shape, self._dtype))
 
     def _sum(self, result: MapResult) -> None:
         heads = (...,) if result.task.heads is None else result.task.heads.of_queries

@@ -2,8 +2,7 @@
 
 import operator
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from itertools import pairwise
+from dataclasses import dataclass
 from typing import Any, Self
 
 import numpy as np
@@ -11,27 +10,23 @@ import numpy as np
 from cqs.errors import OptionError
 from cqs.types import Integers
 
-__all__ = ["Bins", "block_index"]
+__all__ = ["Bins", "block_index", "distinct"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Bins:
     """A partition of tokens into bins.
 
     Parameters
     ----------
-    starts : tuple of int
+    starts : array of int64
         First token of each bin, in increasing order, starting with 0.
     n_tokens : int
         Number of tokens in all bins together.
     """
 
-    starts: tuple[int, ...]
+    starts: Integers
     n_tokens: int
-    _starts: Integers = field(init=False, repr=False, compare=False)  # every task asks, and there may be millions
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "_starts", np.array(self.starts, np.int64))
 
     @classmethod
     def of(cls, name: str, wanted: Any, n_tokens: int) -> Self:
@@ -47,7 +42,7 @@ class Bins:
         Examples
         --------
         >>> Bins.of("rows", 3, 10)
-        Bins(starts=(0, 3, 6), n_tokens=10)
+        Bins(starts=array([0, 3, 6]), n_tokens=10)
         """
         remedy = "give a number of bins, as in 256, or where each begins, as in [0, 100, 150]"
         try:
@@ -58,14 +53,13 @@ class Bins:
             if n < 1:
                 raise OptionError.of(name, "be at least 1", n, remedy)
             n = min(n, n_tokens)
-            return cls(tuple(i * n_tokens // n for i in range(n)), n_tokens)
+            return cls(np.arange(n, dtype=np.int64) * n_tokens // max(n, 1), n_tokens)
         try:
             is_many = isinstance(wanted, Iterable) and not isinstance(wanted, str | bytes)
-            starts = tuple(map(_whole, wanted)) if is_many else ()
-        except (TypeError, ValueError):
-            starts = ()
-        is_increasing = all(a < b for a, b in pairwise((*starts, n_tokens)))
-        if starts[:1] != (0,) or not is_increasing:
+            starts = np.fromiter(map(_whole, wanted if is_many else ()), np.int64)
+        except (TypeError, ValueError, OverflowError):
+            starts = np.empty(0, np.int64)
+        if not len(starts) or starts[0] != 0 or starts[-1] >= n_tokens or np.any(starts[1:] <= starts[:-1]):
             rule = f"be a whole number, or whole numbers that increase from 0 to less than {n_tokens}"
             raise OptionError.of(name, rule, repr(wanted), remedy)
         return cls(starts, n_tokens)
@@ -76,12 +70,22 @@ class Bins:
     @property
     def sizes(self) -> Integers:
         """Number of tokens in each bin."""
-        return np.diff(self._starts, append=self.n_tokens)
+        return np.diff(self.starts, append=self.n_tokens)
 
     def numbers(self, tokens: Integers) -> Integers:
         """Return the index of the bin of each token."""
-        numbers: Integers = np.searchsorted(self._starts, tokens, side="right") - 1
+        numbers: Integers = np.searchsorted(self.starts, tokens, side="right") - 1
         return numbers
+
+
+def distinct(numbers: Integers) -> tuple[Integers, Integers]:
+    """Return the distinct ones of sorted bin numbers, and how often each occurs. `np.unique` takes far longer.
+
+    >>> distinct(np.array([2, 2, 5]))
+    (array([2, 5]), array([2, 1]))
+    """
+    firsts = np.flatnonzero(np.diff(numbers, prepend=-1))
+    return numbers[firsts], np.diff(firsts, append=len(numbers))
 
 
 def block_index(rows: Integers, columns: Integers) -> tuple[Any, Any]:

@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Any, Never
 
 import cqs.api
-from cqs.backend.arrays import dtype_of, is_tensor, namespace_of, plain_arithmetic, without_gradients
+from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
@@ -17,14 +18,17 @@ from cqs.events import Emit
 from cqs.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
+from cqs.maps.budget import BinSizes, MapCandidate
 from cqs.maps.worker import MapWorker
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.schedule import Scheduler, Setting
+from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.sources import ArrayInput, like_of, open_input
+from cqs.second_pass import fastest_within
+from cqs.sources import ArrayInput, Input, like_of, open_input
 from cqs.types import Array, InputLike
+from cqs.units import parse_bytes
 
 __all__ = ["attention_map"]
 
@@ -38,6 +42,7 @@ def attention_map(
     rows: int | Iterable[int] = 256,
     columns: int | Iterable[int] = 256,
     workers: int | None = None,
+    memory: int | str | None = None,
     mask: Mask | Array | None = None,
     is_causal: bool = False,
     scale: float | None = None,
@@ -69,6 +74,9 @@ def attention_map(
         weight.
     workers : int, optional
         W, as for `cqs.attention`.
+    memory : int or str, optional
+        Maximum number of bytes to hold beyond the caller's arrays, as in "2 GiB". It covers the map and its sums, the
+        log-sum-exps if they are computed here, data read from files, and blocks of scores.
     mask, is_causal, scale, softcap, bias, score_mod, sink_logits
         As for `cqs.attention`. Sink logits are included in `lse`, and only used if that is computed here, or is huge.
         The weight of the sinks is missing in the sums of the rows.
@@ -88,7 +96,7 @@ def attention_map(
 
     Raises
     ------
-    ShapeError, DTypeError, OptionError, BackendError, QuorumError
+    ShapeError, DTypeError, OptionError, BackendError, BudgetError, QuorumError
         If the arguments are invalid. Nothing has been computed then.
 
     Notes
@@ -130,26 +138,45 @@ def attention_map(
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
         if sink_logits is not None:
             checked_sink_logits(sink_logits, problem, like)
-        options: dict[str, Any] = {"workers": workers, "engine": runner, "strategy": strategy}
-        changes: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits}
-        changes["score_mod"] = None if scores is None else scores.score_mod
+        if lse is not None:
+            _check_lse(problem, like, lse)
+        setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
+        scheduler = Scheduler(workers, strategy, memory, setting)
+        planning = partial(_plan, problem, scheduler, inputs, bins, computes_lse=lse is None)
+        plan, left = planning(has_rest=False)
+        options: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits, "engine": runner}
+        options["score_mod"] = None if scores is None else scores.score_mod
         if lse is None:
-            v = dummy_values(problem, like)
-            _, lse = cqs.api.attention(q, k, v, return_lse=True, **rule, **changes, **options)
-        _check_lse(problem, like, lse)
+            cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if memory is None else {"memory": left}
+            lse = cqs.api.attention(q, k, dummy_values(problem, like), return_lse=True, **rule, **options, **cut)[1]
         rest = None
         if is_coarse(lse):
-            rest = ArrayInput(rounding_errors(problem, q, k, lse, engine=runner, workers=workers, **changes)[..., None])
-        setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
-        plan = cached_plan(Scheduler(workers, strategy, setting=setting), problem)
+            plan, left = planning(has_rest=True)
+            rest = ArrayInput(rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)[..., None])
         adder = MapAdder(plan, bins)
         of_rows = ArrayInput(lse[..., None])
         worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event, rest=rest)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, adder.add)
-        dtype = dtype_of(xp, problem.accumulator_dtype)
-        with plain_arithmetic():  # small weights may underflow
-            return hand_out(xp.asarray(adder.result(), dtype=dtype, device=like.device))
+        return hand_out(xp.asarray(adder.result(), device=like.device))
+
+
+def _plan(
+    problem: AttentionProblem,
+    scheduler: Scheduler,
+    inputs: dict[str, Input],
+    bins: tuple[Bins, Bins],
+    *,
+    computes_lse: bool,
+    has_rest: bool,
+) -> tuple[Plan, int | None]:
+    """Return the plan, and the budget of the call of attention before it, for log-sum-exps or their rounding errors."""
+    if scheduler.memory is None:
+        return cached_plan(scheduler, problem), None
+    rows, columns = map(BinSizes.of, bins)
+    make = partial(MapCandidate, rows=rows, columns=columns, computes_lse=computes_lse, has_rest=has_rest)
+    best = fastest_within(make, problem, scheduler, inputs)
+    return best.plan(), parse_bytes("memory", scheduler.memory) - best.bins_bytes - best.lse_bytes * has_rest
 
 
 def _check_lse(problem: AttentionProblem, like: Array, lse: Array) -> None:

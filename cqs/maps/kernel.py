@@ -11,15 +11,17 @@ from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing
 from cqs.kernels.weighted_sum import weighted_sum
-from cqs.maps.bins import block_index
+from cqs.maps.bins import block_index, distinct
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Integers, Namespace
 
-__all__ = ["Sums", "sum_weights"]
+__all__ = ["BINS_AT_ONCE", "Sums", "sum_weights"]
 
 Sums = npt.NDArray[np.float64]
+
+BINS_AT_ONCE = 32  # summed by one matrix product, which takes as many multiplications for each weight
 
 
 def sum_weights(
@@ -45,7 +47,7 @@ def sum_weights(
     keys : sequence of array, `(*, s, D)`
         Keys, side by side.
     bins : two of int64, `(t,)` and `(s,)`
-        Row of `sums` for each query, and column for each key.
+        Row of `sums` for each query, and column for each key. They do not decrease.
     sums : float64, `(*, r, c)`
         Accumulator, which is changed in place.
     scale, region, dtype, block_bytes, space
@@ -75,27 +77,22 @@ def sum_weights(
 
 def _add(xp: Namespace, weights: Array, rows: Integers, columns: Integers, sums: Sums) -> None:
     """Add a block of weights to the sums of its bins. The axis that leaves less work for the other is reduced first."""
-    (row_bins, row_of), (column_bins, column_of) = (np.unique(x, return_inverse=True) for x in (rows, columns))
-    by_row, by_column = (
-        None if len(distinct_bins) == len(indices) else _members(xp, indices, len(distinct_bins), weights)
-        for distinct_bins, indices in ((row_bins, row_of), (column_bins, column_of))
-    )
-    if by_row is not None and len(row_bins) * len(columns) <= len(column_bins) * len(rows):
-        weights, by_row = _summed(xp, by_row, weights), None
-    if by_column is not None:
-        weights = _summed(xp, by_column, weights.mT).mT
-    if by_row is not None:
-        weights = _summed(xp, by_row, weights)
+    (row_bins, heights), (column_bins, widths) = distinct(rows), distinct(columns)
+    if len(row_bins) * len(columns) <= len(column_bins) * len(rows):
+        weights = _summed(xp, _summed(xp, weights, heights).mT, widths).mT
+    else:
+        weights = _summed(xp, _summed(xp, weights.mT, widths).mT, heights)
     sums[(..., *block_index(row_bins, column_bins))] += np.asarray(on_host(weights), np.float64)
 
 
-def _summed(xp: Namespace, members: Array, x: Array) -> Array:
-    """Sum the rows of each bin. NaN stays in its bin, as padding may have NaN."""
-    return weighted_sum(xp, members.T, x, lambda: np.asarray(on_host(members.T)) > 0)
-
-
-def _members(xp: Namespace, bins: Integers, n_bins: int, like: Array) -> Array:
-    """Return a matrix `(n, bins)` that is 1 where an element belongs to a bin, and 0 elsewhere."""
-    members = np.zeros((len(bins), n_bins), np.float32)
-    members[np.arange(len(bins)), bins] = 1
-    return xp.astype(xp.asarray(members, device=like.device), like.dtype)
+def _summed(xp: Namespace, x: Array, sizes: Integers) -> Array:
+    """Sum runs of consecutive rows, which have these sizes. NaN stays in its run, as padding may have NaN."""
+    if len(sizes) == x.shape[-2]:
+        return x
+    parts, start = [], 0
+    for runs in even_cuts(len(sizes), BINS_AT_ONCE):
+        members = np.repeat(np.eye(len(runs), dtype=bool), sizes[runs.start : runs.stop], axis=1)
+        ones = xp.astype(xp.asarray(members, device=x.device), x.dtype)
+        parts.append(weighted_sum(xp, ones, x[..., start : start + members.shape[1], :], members.copy))
+        start += members.shape[1]
+    return parts[0] if len(parts) == 1 else xp.concat(parts, axis=-2)

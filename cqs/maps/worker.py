@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
 from math import prod
 from typing import Self
 
@@ -13,7 +12,7 @@ from cqs.backend.threads import Workspace, compute_threads
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernels import Region
-from cqs.maps.bins import Bins
+from cqs.maps.bins import Bins, distinct
 from cqs.maps.kernel import Sums, sum_weights
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
@@ -26,8 +25,6 @@ from cqs.types import Array, Integers
 __all__ = ["MapResult", "MapWorker"]
 
 Entries = tuple[int | slice, ...]  # index into the batch dimensions
-
-_MOST_TOGETHER = 1 << 18  # scores, queries or keys of heads that share a call, in numbers
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -105,7 +102,7 @@ class MapWorker:
         """
         with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
             bins = self.bins[0].numbers(_tokens(task.query_groups)), self.bins[1].numbers(_tokens(task.key_groups))
-            rows, columns = map(np.unique, bins)
+            rows, columns = (distinct(numbers)[0] for numbers in bins)
             p, heads = self.problem, task.heads
             sums = np.zeros((*(p.lse_shape[:-1] if heads is None else heads.shape), len(rows), len(columns)))
             lead = None if heads is None else heads.of_keys
@@ -153,17 +150,17 @@ class MapWorker:
                 )  # fmt: skip
 
         with compute_threads() as pool:
-            pool.share(_calls(sums.shape[:-2], p.width, region), work, threads)
+            pool.share(_calls(sums.shape[:-2], p.width, region, self.grain.block_bytes), work, threads)
 
 
-def _calls(shape: tuple[int, ...], width: int, region: Region) -> list[tuple[Entries, range]]:
+def _calls(shape: tuple[int, ...], width: int, region: Region, block_bytes: int) -> list[tuple[Entries, range]]:
     """Return the entries and heads of `(*B, H)` in each call. Short ones with the same mask and scores share one.
 
-    A call takes 0.3 ms of Python.
+    A call takes 0.3 ms of Python. The scores, queries and keys of heads that share one each fit in a block.
     """
     *batch, H = shape
     numbers = max(region.n_rows, width, 1) * max(region.n_columns, width, 1)
-    n_heads = max(_MOST_TOGETHER // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
+    n_heads = max(block_bytes // 8 // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
     entries: list[Entries] = list(np.ndindex(*batch))
     if batch and n_heads >= 2 * H and region.is_shared:
         cuts = even_cuts(batch[-1], n_heads // H)
@@ -180,7 +177,7 @@ def _keys_of(keys: Array, heads: range, shared: int) -> Array:
 
 
 def _tokens(groups: Sequence[Group]) -> Integers:
-    return np.fromiter(chain.from_iterable(group.tokens for group in groups), np.int64)
+    return np.concatenate([np.empty(0, np.int64), *(np.arange(group.start, group.stop) for group in groups)])
 
 
 def _rows(source: Input, heads: HeadBlock | None, groups: Sequence[Group]) -> Array:

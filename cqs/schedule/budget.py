@@ -25,6 +25,7 @@ from cqs.schedule.traffic import TaskReads, estimated_reads
 from cqs.units import format_bytes, plural
 
 __all__ = [
+    "MOST_WORKERS",
     "Candidate",
     "HeadChoice",
     "best_within",
@@ -66,7 +67,7 @@ _DEVICE_LEVELS = (
     (1 << 20, 512, 512, 0.1),
     (64 << 10, 128, 128, 0.01),
 )
-_MOST_WORKERS = 1_000_000
+MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
@@ -286,7 +287,7 @@ def cover_size(W: int) -> int:
 
 def worker_choices(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     """Return the numbers of workers that are worth trying."""
-    most_workers = min(max(problem.n_queries, 1), _MOST_WORKERS)
+    most_workers = min(max(problem.n_queries, 1), MOST_WORKERS)
     if strategy == "cqs":
         return [W for W in (1, 3, *singer_moduli(most_workers)) if most_workers >= W]
     return range(1, most_workers + 1)

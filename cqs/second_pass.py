@@ -1,0 +1,186 @@
+"""How to cut a second pass over the weights, for gradients or a map, so that it fits a budget. No tasks are made."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import product
+from operator import itemgetter
+from typing import TypeVar
+
+from cqs.errors import BudgetError
+from cqs.problem import AttentionProblem
+from cqs.quorum import CyclicQuorumSet
+from cqs.schedule import Grain, Plan, Scheduler, Setting
+from cqs.schedule.budget import (
+    MOST_WORKERS,
+    HeadChoice,
+    cover_size,
+    format_bytes_up,
+    head_choices,
+    settings_within,
+    worker_choices,
+)
+from cqs.schedule.chunks import read_of_chunks
+from cqs.schedule.cost import Rates, decoding_seconds
+from cqs.schedule.memory import objects_bytes
+from cqs.schedule.settings import n_head_blocks
+from cqs.schedule.sizes import TaskSizes, bounded_sizes
+from cqs.schedule.traffic import estimated_reads
+from cqs.sources import Input, InputSource, cached_bytes
+from cqs.units import format_bytes, parse_bytes, plural
+
+__all__ = ["SLOWDOWNS", "PassCandidate", "fastest_within"]
+
+SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
+_BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
+_MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
+_FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s, bytes/s and s/task of a thread
+
+
+@dataclass(frozen=True, slots=True)
+class PassCandidate(ABC):
+    """One way to run a second pass. A subclass says what its pass needs.
+
+    Parameters
+    ----------
+    problem : AttentionProblem
+        Problem of the first pass.
+    strategy : {"cqs", "tiles"}
+        How the score matrix is cut.
+    workers : int
+        W.
+    grain, setting : Grain, Setting
+        See `Plan`.
+    is_staged : bool
+        Whether inputs are read into memory.
+    """
+
+    problem: AttentionProblem
+    strategy: str
+    workers: int
+    grain: Grain
+    setting: Setting
+    is_staged: bool
+
+    @abstractmethod
+    def projected_bytes(self) -> int:
+        """Return an upper bound of the peak memory."""
+
+    @abstractmethod
+    def seconds(self, flops: float) -> float:
+        """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
+
+    @property
+    @abstractmethod
+    def remedy(self) -> str:
+        """What to do if this candidate needs the least memory, and still too much."""
+
+    def plan(self) -> Plan:
+        """Return the plan."""
+        base = CyclicQuorumSet(self.workers).base if self.strategy == "cqs" else None
+        return Plan(self.problem, self.strategy, self.workers, base, self.grain, self.setting)
+
+    @property
+    def n_tasks(self) -> int:
+        """Number of tasks."""
+        return self.workers * n_head_blocks(self.problem, self.grain)
+
+    @property
+    def n_groups(self) -> int:
+        """Most runs of consecutive queries, or keys, that a task has."""
+        return cover_size(self.workers) if self.strategy == "cqs" else 1
+
+    @property
+    def sizes(self) -> TaskSizes:
+        """Upper bounds of the sizes of the tasks."""
+        return bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
+
+    def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
+        """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
+        setting, in_flight = self.setting, min(self.setting.in_flight, self.n_tasks)
+        waiting = result * in_flight if in_flight > 1 else 0
+        n_bytes = in_flight * (result + task + setting.read_bytes) + waiting + setting.cached_bytes
+        n_bytes += max(setting.threads, setting.in_flight) * thread
+        return n_bytes + _BASE_BYTES + objects_bytes(setting, in_flight, sizes)
+
+    def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
+        """Return the time for some operations and bytes. A query on disk may come with `more_width` other numbers."""
+        p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
+        at_once = min(setting.in_flight if setting.in_flight > 1 else setting.threads, n_tasks * 4)
+        seconds = flops / (_FLOPS * at_once) + n_tasks * _TASK_SECONDS / at_once + moved / _BYTES
+        if not setting.chunks:
+            return seconds
+        reads = estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
+        n_bytes = read_of_chunks(p, grain, reads, setting, more_width)
+        return seconds + decoding_seconds(n_bytes, reads.slices * n_head_blocks(p, grain), Rates.typical(setting))
+
+
+C = TypeVar("C", bound=PassCandidate)
+
+
+def fastest_within(
+    make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+) -> C:
+    """Return the candidate with the lowest predicted run time among those that fit the budget.
+
+    Parameters
+    ----------
+    make : function
+        Function that returns a candidate, given the fields of `PassCandidate`.
+    problem : AttentionProblem
+        Problem of the first pass.
+    scheduler : Scheduler
+        Scheduler with a memory budget. Its strategy, workers and setting restrict the candidates.
+    inputs : mapping of str to Input
+        Inputs that are read, by the names of the arguments.
+
+    Raises
+    ------
+    OptionError
+        If the strategy does not fit the problem or the budget.
+    BudgetError
+        If no candidate fits. The message gives the smallest budget that works.
+    """
+    memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
+
+    def family(strategy: str, setting: Setting, heads: HeadChoice, block_bytes: int) -> Iterator[C]:
+        grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
+        for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
+            yield make(problem, strategy, W, grain, setting, is_staged)
+
+    ways = list(_ways(problem, scheduler, inputs))
+    firsts = (next((c for c in family(*way) if c.projected_bytes() <= memory), None) for way in ways)
+    fitting = [candidate for candidate in firsts if candidate is not None]  # each with the fewest workers that fit
+    if fitting:
+        flops = problem.most_flops
+        return min(fitting, key=lambda candidate: candidate.seconds(flops))
+    least_bytes, least = min(((c.projected_bytes(), c) for way in ways for c in family(*way)), key=itemgetter(0))
+    rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
+    raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy)
+
+
+def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:
+    if strategy == "cqs":
+        counts = worker_choices(problem, strategy)
+    else:  # nearly square tiles, so the keys are cut even if there is a single query
+        counts = range(1, min(max(problem.n_queries, problem.n_keys, 1), MOST_WORKERS) + 1)
+    if len(counts) <= _MOST_TRIED:
+        return counts
+    return [counts[i] for i in sorted({int(1.3**n) - 1 for n in range(64)}) if i < len(counts)]
+
+
+def _ways(
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+) -> Iterator[tuple[str, Setting, HeadChoice, int]]:
+    """Yield everything that candidates differ in, except the number of workers."""
+    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
+    setting = replace(
+        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
+        memory=parse_bytes("memory", scheduler.memory),  # by which engines know that they must not run more tasks
+    )  # fmt: skip
+    one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
+    for strategy in scheduler.strategies_for(problem):
+        fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
+        settings = [setting, *fewer] if setting.threads > 1 else fewer
+        yield from product([strategy], settings, head_choices(problem, setting), SLOWDOWNS)
