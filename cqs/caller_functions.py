@@ -5,7 +5,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from types import FunctionType
@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import CQSError, OptionError
+from cqs.types import Booleans, Integers
 
 __all__ = [
     "answer",
@@ -29,13 +30,13 @@ __all__ = [
     "with_tensors",
 ]
 
-# (level, number, queries, keys) -> answers; see `checked_level`
-Answers = Callable[[int, int, Any, Any], npt.NDArray[Any]]
+# (level, b, h, queries, keys) -> answers; see `checked_level`
+Answers = Callable[[int, int, int, Any, Any], npt.NDArray[Any]]
 
 _PAIRS = 3  # level at which a function is asked about one pair at a time, see `answer`
-_ALONE = 24  # pairs that are compared with the same pairs among others
+_ALONE, _SUSPECTS = 24, 6  # pairs that are compared with the same pairs among others: always, and if in doubt
 _MOST_TRIED = 64
-_TRIED: set[tuple[Hashable, ...]] = set()  # functions, and numbers of queries and keys
+_TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
 
 
 def described(function: Callable[..., Any]) -> str:
@@ -107,8 +108,7 @@ def tensors_needed(
     """
     if "torch" not in sys.modules:
         return least
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of tensors and arrays that are combined
+    with _no_warnings():  # of tensors and arrays that are combined
         for level in range(least, _PAIRS + 1):
             try:
                 if is_right(answer(function, level, arguments)):
@@ -117,6 +117,19 @@ def tensors_needed(
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     return least
     return least
+
+
+@contextmanager
+def _no_warnings() -> Iterator[None]:
+    """Ignore all warnings. With `warnings.catch_warnings`, two threads could leave them ignored for ever."""
+    filters: Any = warnings.filters
+    ignoring = "ignore", None, Warning, None, 0
+    filters.insert(0, ignoring)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # if the filters were reset
+            filters.remove(ignoring)
 
 
 def answer(function: Callable[..., Any], level: int, arguments: Iterable[Any]) -> Any:
@@ -130,10 +143,11 @@ def checked_level(
     name: str,
     function: Callable[..., Any],
     answers: Answers,
-    n_queries: int,
-    n_keys: int,
+    sizes: tuple[int, int, int, int],
     level: int,
+    *,
     may_be_of_pairs: bool = True,
+    returns_tensors: bool = False,
 ) -> int:
     """Return a level of `answer` at which a function passes some checks: `level`, or 3 if it passes only there.
 
@@ -144,14 +158,17 @@ def checked_level(
     function : callable
         The function that the caller gave.
     answers : function
-        Function of (level, number, queries, keys) that asks it about queries `(n, 1)` and keys `(m,)`, with the number
-        as batch entry and head, and returns an array `(n, m)`.
-    n_queries, n_keys : int
-        Numbers of queries and of keys, at least 1. Some dozens of each are tried.
+        Function of (level, b, h, queries, keys) that asks it about queries `(n, 1)` and keys `(m,)` of a batch entry
+        and head, and returns an array `(n, m)`.
+    sizes : tuple of int
+        Numbers of batch entries, heads, queries and keys, each at least 1. The first and the last head are tried, with
+        some dozens of queries and keys.
     level : int
         Level to try first.
     may_be_of_pairs : bool
         Whether level 3 may be tried.
+    returns_tensors : bool
+        Whether the function returns tensors even at level 0. Else it only gets tensors if it fails there.
 
     Raises
     ------
@@ -159,14 +176,14 @@ def checked_level(
         If the function's answer about a pair of query and key depends on the other pairs that it is asked about, or if
         it uses `~` on comparisons of whole numbers.
     """
-    sizes = n_queries, n_keys
+    has_vmap = may_be_of_pairs and level < _PAIRS and "torch" in sys.modules
     try:
-        _check(name, function, partial(answers, level), *sizes, level)
+        _check(name, function, answers, sizes, level, has_vmap and (level > 0 or returns_tensors))
     except Exception as error:
-        if not may_be_of_pairs or level == _PAIRS or "torch" not in sys.modules or "unhashable" in str(error):
+        if not has_vmap or "unhashable" in str(error):
             raise
         try:
-            _check(name, function, partial(answers, _PAIRS), *sizes, _PAIRS)
+            _check(name, function, answers, sizes, _PAIRS, has_vmap=False)
         except Exception:
             raise error from None
         return _PAIRS
@@ -184,7 +201,7 @@ def as_tensor(x: Any) -> Any:
     return x if isinstance(x, torch.Tensor) else torch.asarray(x)
 
 
-def some_tokens(n: int) -> npt.NDArray[np.int64]:
+def some_tokens(n: int) -> Integers:
     """Return about 4 log2(n) of n token numbers: the first, one in the middle, the last, and others 1, 2, 4... away."""
     steps = 1 << np.arange(n.bit_length())
     near = [end + sign * steps for end in (0, n // 2, n - 1) for sign in (-1, 0, 1)]
@@ -192,38 +209,57 @@ def some_tokens(n: int) -> npt.NDArray[np.int64]:
 
 
 def _check(
-    name: str, function: Callable[..., Any], answers: Callable[..., Any], n_queries: int, n_keys: int, level: int
+    name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...], level: int, has_vmap: bool
 ) -> None:
     """Check a function at one level; see `checked_level`.
 
     It is not tried again if only arrays that it uses are others than before, as in each training step.
     """
-    tried = (*_identity_of(function), n_queries, n_keys, level)
-    if tried in _TRIED:
+    identity = _identity_of(function)
+    if (identity, sizes, level) in _TRIED:
         return
+    (n_entries, n_heads), (queries, keys) = sizes[:2], map(some_tokens, sizes[2:])
     if level < 2:  # otherwise `b` and `h` are tensors
-        _check_numbers(name, answers)
-    answers = partial(answers, 0)
-    queries, keys = some_tokens(n_queries), some_tokens(n_keys)
-    together = answers(queries[:, None], keys)
-    numbers = np.arange(_ALONE)
-    late, early = 7 * numbers, 3 * numbers
-    is_late = numbers % 4 < 2  # of half of them, the key is before the query, which matters if the function is causal
-    i, j = np.where(is_late, late, early) % len(queries), np.where(is_late, early, late) % len(keys)
-    alone = [answers(query[None, None], key[None])[0, 0] for query, key in zip(queries[i], keys[j], strict=True)]
-    finite = np.asarray(together, np.float64)[np.isfinite(together)]
-    allowed = 0.01 * np.ptp(finite) if finite.size else 0.0  # rounding may depend on the size of a block
-    differs = ~np.isclose(alone, together[i, j], rtol=1e-3, atol=allowed + 1e-6, equal_nan=True)
-    if differs.sum() > 1:  # one may differ by rounding, at a threshold
-        first = differs.argmax()
-        rule = "answer for each pair of query and key alone"
-        got = f"a function whose answer for query {queries[i][first]} and key {keys[j][first]} depends on other pairs"
-        remedy = "it is called with blocks: reduce over axes of your own, as in `.sum(-1)`, and use `isin` for `in`"
-        raise OptionError.of(name, rule, got, remedy)
-    if len(tried) > 3:
+        _check_numbers(name, partial(answers, level))
+    for b, h in sorted({(0, 0), (n_entries - 1, n_heads - 1)}):
+        together = answers(level, b, h, queries[:, None], keys)
+        pairs = _some_pairs(queries, keys)
+        if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so it proves nothing
+            with suppress(Exception), _no_warnings():
+                differs = _differ(answers(_PAIRS, b, h, queries[:, None], keys), together, together)
+                pairs += map(tuple, np.argwhere(differs)[:_SUSPECTS].tolist())
+        i, j = np.array(list(dict.fromkeys(pairs))).T
+        alone = [answers(level, b, h, x[None, None], y[None])[0, 0] for x, y in zip(queries[i], keys[j], strict=True)]
+        differs = _differ(np.array(alone), together[i, j], together)
+        if differs.sum() > 1:  # one may differ by rounding, at a threshold
+            rule, pair = "answer for each pair of query and key alone", (queries[i][differs][0], keys[j][differs][0])
+            got = "a function whose answer for query {} and key {} depends on other pairs".format(*pair)
+            remedy = "it is called with blocks: reduce over axes of your own, as in `.sum(-1)`, and use `isin` for `in`"
+            raise OptionError.of(name, rule, got, remedy)
+    if identity:
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
-        _TRIED.add(tried)
+        _TRIED.add((identity, sizes, level))
+
+
+def _some_pairs(queries: Integers, keys: Integers) -> list[tuple[int, int]]:
+    """Return places in queries and keys: a third each with the key before the query, after it, and next to it."""
+    pairs = []
+    for n in range(_ALONE):
+        i, j = (7 * n, 3 * n) if n % 3 == 1 else (3 * n, 7 * n)
+        i %= len(queries)
+        pairs.append((i, (j if n % 3 else int(np.searchsorted(keys, queries[i])) - n % 2) % len(keys)))
+    return pairs
+
+
+def _differ(found: npt.NDArray[Any], expected: npt.NDArray[Any], block: npt.NDArray[Any]) -> Booleans:
+    """Return which answers differ by more than rounding, which may depend on the size of a block."""
+    finite, size = np.asarray(block, np.float64)[np.isfinite(block)], np.abs(np.asarray(expected, np.float64))
+    spread = np.ptp(finite) if finite.size else 0.0  # huge if some scores are set to -1e9
+    with np.errstate(invalid="ignore"):
+        is_near = np.abs(np.subtract(found, expected, dtype=np.float64)) <= 0.01 * np.minimum(spread, 10 + size)
+    is_close: Booleans = np.isclose(found, expected, rtol=1e-3, atol=1e-6, equal_nan=True)
+    return ~np.asarray(is_close | (is_near & np.isfinite(size)), np.bool_)
 
 
 def _check_numbers(name: str, answers: Callable[..., Any]) -> None:
@@ -232,7 +268,7 @@ def _check_numbers(name: str, answers: Callable[..., Any]) -> None:
     Other errors are raised when the function is used.
     """
     try:
-        answers(_Number(0), np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
+        answers(_Number(0), _Number(0), np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
     except _InvertedError:
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
         got, remedy = "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`"
@@ -256,18 +292,26 @@ class _Truth(_Number):
         raise _InvertedError
 
 
+class _Fraction(float):
+    """A quotient of whole numbers, whose comparisons notice `~`."""
+
+
 def _noticing(operate: Callable[..., Any]) -> Callable[..., Any]:
+    kinds: dict[type, Callable[[Any], Any]] = {bool: _Truth, int: _Number, float: _Fraction}
+
     def method(*numbers: Any) -> Any:
         result = operate(*numbers)
-        return _Truth(result) if isinstance(result, bool) else _Number(result) if isinstance(result, int) else result
+        return kinds[type(result)](result) if type(result) in kinds else result
 
     return method
 
 
-_OPERATORS = "add sub mul floordiv mod neg abs and or xor eq ne lt le gt ge"
-for _name in _OPERATORS.split():
-    setattr(_Number, f"__{_name}__", _noticing(getattr(int, f"__{_name}__")))
-_Number.__hash__ = int.__hash__  # type: ignore[method-assign]
+_BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift")
+_OPERATORS = (*_BINARY, *(f"r{name}" for name in _BINARY), "neg", "abs", "eq", "ne", "lt", "le", "gt", "ge")
+for _kind, _plain in ((_Number, int), (_Fraction, float)):
+    for _name in _OPERATORS:
+        if hasattr(_plain, f"__{_name}__"):
+            setattr(_kind, f"__{_name}__", _noticing(getattr(_plain, f"__{_name}__")))
 
 
 def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:

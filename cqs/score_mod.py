@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -11,7 +12,16 @@ import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import is_of_jax, is_tensor, namespace_of, on_host
-from cqs.caller_functions import answer, as_tensor, checked_level, described, of_arrays, takes, tensors_needed
+from cqs.caller_functions import (
+    answer,
+    as_tensor,
+    checked_level,
+    described,
+    of_arrays,
+    takes,
+    tensors_needed,
+    uses_argument,
+)
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.problem import AttentionProblem
 from cqs.types import Array
@@ -64,8 +74,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     def called(level: int) -> ScoreMod:
         return OfTensors(score_mod, level) if level > 0 else score_mod
 
-    def answers(level: int, number: int, q_idx: Any, k_idx: Any) -> npt.NDArray[Any]:
-        return np.asarray(on_host(of_head(called(level), number, number, *made_up(like, problem, q_idx, k_idx))))
+    def answers(level: int, b: int, h: int, q_idx: Any, k_idx: Any) -> npt.NDArray[Any]:
+        return np.asarray(on_host(of_head(called(level), b, h, *made_up(like, problem, q_idx, k_idx))))
 
     scores, *tokens = made_up(like, problem)
     arguments = scores, 0, 0, *tokens
@@ -80,8 +90,10 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         raise OptionError.of("score_mod", *LOST)
     function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
     is_of_tensors = least > 0  # as in FlexAttention; with arrays, `scores - scores.max()` is a mistake
-    sizes = problem.n_queries, problem.n_keys
-    return called(checked_level("score_mod", function, answers, *sizes, level, may_be_of_pairs=is_of_tensors))
+    heads = prod(problem.batch), problem.n_heads
+    n_entries, n_heads = (n if uses_argument(function, place) else 1 for place, n in enumerate(heads, 1))
+    sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
+    return called(checked_level("score_mod", function, answers, sizes, level, may_be_of_pairs=is_of_tensors))
 
 
 def made_up(

@@ -1,6 +1,9 @@
 """Functions for masks and scores are tried on some pairs first: they must decide about each pair alone."""
 
+import threading
+import warnings
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +11,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.caller_functions import some_tokens
+from cqs.caller_functions import some_tokens, tensors_needed
 from cqs.errors import OptionError
 from cqs.masks import Predicate
 
@@ -27,8 +30,9 @@ def apart(q: Any, k: Any) -> Any:
         lambda q, k: apart(q, k).sum() <= 3,
         lambda q, k: (q >= k) & (apart(q, k).max() <= 8),
         lambda q, k: q - k <= (q - k).mean(),
+        lambda q, k: apart(q, k).max() <= 1,
     ],
-    ids=["sum", "max", "mean"],
+    ids=["sum", "max", "mean", "few pairs"],
 )
 def test_a_function_that_mixes_pairs_is_refused(answers: Callable[..., Any]) -> None:
     message = "must answer for each pair of query and key alone, got a function whose answer for query .* and key "
@@ -156,3 +160,25 @@ def test_a_function_is_tried_again_if_a_flag_that_it_uses_has_changed() -> None:
     cqs.attention(x, x, x, score_mod=of(False))
     with pytest.raises(OptionError, match="`score_mod` must answer for each pair of query and key alone"):
         cqs.attention(x, x, x, score_mod=of(True))
+
+
+def test_threads_that_try_functions_leave_the_filters_of_warnings_as_they_were() -> None:
+    pytest.importorskip("torch")
+    has_begun, second_has_begun, has_ended = (threading.Event() for _ in range(3))
+
+    def waiting(mine: threading.Event, other: threading.Event) -> Any:
+        def function() -> bool:
+            mine.set()
+            return other.wait(100)
+
+        return tensors_needed(function, (), bool)
+
+    before = list(warnings.filters)
+    with ThreadPoolExecutor(2) as pool:  # the first to begin is the first to end
+        first = pool.submit(waiting, has_begun, second_has_begun)
+        assert has_begun.wait(100)
+        second = pool.submit(waiting, second_has_begun, has_ended)
+        first.result()
+        has_ended.set()
+        second.result()
+    assert warnings.filters == before

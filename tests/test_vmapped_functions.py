@@ -23,12 +23,18 @@ MASKS = {
     "any": lambda b, h, i, j: ((i - j).abs() == torch.tensor([0, 1, 4])).any(),
     "row, then key": lambda b, h, i, j: (TABLE > 0)[h][i][j],
     "not": lambda b, h, i, j: ~(h % 2 == 0) == (i >= j),
+    "not in the first head": lambda b, h, i, j: (h == 0) | ((PLACES[i] - PLACES[j]).norm() < 2),
 }
 SCORES = {
     "dot": lambda s, b, h, i, j: s + torch.dot(PLACES[i], PLACES[j]),
     "norm": lambda s, b, h, i, j: s - torch.norm(PLACES[i] - PLACES[j]),
     "row, then key": lambda s, b, h, i, j: s + TABLE[h][i][j],
     "not": lambda s, b, h, i, j: s * ~(h == 0),
+    "not, of a product": lambda s, b, h, i, j: s * ~(2 * h < 1),
+    "not, of a quotient": lambda s, b, h, i, j: s * ~(h / 2 < 0.5),
+    "not in the first head": lambda s, b, h, i, j: s - h * (PLACES[i] - PLACES[j]).norm(),
+    "not in the first entry": lambda s, b, h, i, j: s - b * (PLACES[i] - PLACES[j]).norm(),
+    "hidden by -1e9": lambda s, b, h, i, j: torch.where(i >= j, s - (PLACES[i] - PLACES[j]).norm(), -1e9),
 }
 
 
@@ -68,3 +74,18 @@ def test_arrays_get_an_error_instead_of_the_negation_of_a_bool() -> None:
     message = r"`score_mod` must not use `~` on comparisons of `b` or `h`.*write `h != 0` for `~\(h == 0\)`"
     with pytest.raises(OptionError, match=message):
         cqs.attention(X.numpy(), X.numpy(), X.numpy(), score_mod=lambda s, b, h, i, j: s * ~(h == 0))
+
+
+@pytest.mark.parametrize("side", [20, 24, 40])
+@pytest.mark.parametrize("kind", ["neighbours", "windows", "other points"])
+def test_masks_that_show_few_pairs(kind: str, side: int) -> None:
+    grid = torch.cartesian_prod(torch.arange(side), torch.arange(side))
+    others = side * torch.rand(len(grid), 2, generator=torch.Generator().manual_seed(side))
+    rule = {
+        "neighbours": lambda b, h, i, j: (grid[i] - grid[j]).abs().max() <= 1,
+        "windows": lambda b, h, i, j: (grid[i] // 2 == grid[j] // 2).all(),
+        "other points": lambda b, h, i, j: (grid[i] - others[j]).norm() < side / 15,
+    }[kind]
+    x = torch.randn(1, 1, len(grid), 4, generator=torch.Generator().manual_seed(0))
+    expected = cqs.attention(x, x, x, mask=flex.create_mask(rule, 1, 1, len(grid), len(grid), device="cpu"))
+    torch.testing.assert_close(cqs.attention(x, x, x, mask=cqs.masks.Predicate(rule)), expected, atol=1e-5, rtol=1e-5)

@@ -155,15 +155,24 @@ class Predicate(PerHeadMask):
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""
         heads, sample = (*batch, n_heads), (0, 0, np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
-        tensors = tensors_needed(self.function, sample, lambda seen: "bool" in str(getattr(seen, "dtype", type(seen))))
+        dtypes: list[str] = []  # of its answers
+
+        def is_right(seen: Any) -> bool:
+            dtypes.append(str(getattr(seen, "dtype", type(seen))))
+            return "bool" in dtypes[-1]
+
+        tensors = tensors_needed(self.function, sample, is_right)
         uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
         lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 
-        def answers(level: int, number: int, q_idx: Integers, k_idx: Integers) -> Booleans:
-            return _Rule(self.function, number, number, level).visible(q_idx, k_idx)
+        def answers(level: int, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
+            return _Rule(self.function, b, h, level).visible(q_idx, k_idx)
 
         if math.prod((*heads, n_queries, n_keys)) > 0:
-            tensors = checked_level("mask", self.function, answers, n_queries, n_keys, tensors)
+            sizes = math.prod(lead[:-1]), lead[-1], n_queries, n_keys
+            tensors = checked_level(
+                "mask", self.function, answers, sizes, tensors, returns_tensors="torch.bool" in dtypes
+            )
         return replace(self, _full=() if math.prod(lead) == 1 else lead, _tensors=tensors, _is_bound=True)
 
     @property
