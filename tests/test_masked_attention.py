@@ -1,6 +1,8 @@
 """Attention under every mask: it is exact, hidden keys have no influence, and no time is spent on them."""
 
 from dataclasses import dataclass
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Any
 
@@ -384,3 +386,10 @@ def test_windows_are_balanced_within_a_twentieth_where_groups_are_small(W: int) 
     plan = cqs.plan(*[(1, 64 * W, 8)] * 3, mask=SlidingWindow(16 * W), workers=W, strategy="cqs")
     loads = plan.loads()
     assert max(loads) <= 1.05 * sum(loads) / W
+
+
+def test_a_chain_of_hundreds_of_masks() -> None:
+    x = np.random.default_rng(0).standard_normal((1, 40, 4))
+    mask = reduce(or_, [SlidingWindow(0, 0, -2 * n) for n in range(1100)])
+    distances = np.arange(40)[:, None] - np.arange(40)
+    assert_exact(cqs.attention(x, x, x, mask=mask), x, x, x, mask=(distances >= 0) & (distances % 2 == 0))

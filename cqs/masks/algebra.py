@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import and_, or_
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +22,7 @@ __all__ = ["And", "Not", "Or", "outline_of"]
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
+_LONGEST_CHAIN = 32  # of masks that keep their brackets
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +76,10 @@ class _Pair(Mask):
         return type(self)(self.left.at(index), self.right.at(index))
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Bind both masks."""
-        sizes = batch, n_heads, n_queries, n_keys
+        """Bind both masks. A long chain is bracketed anew, as Python limits the depth of calls."""
+        sizes, parts = (batch, n_heads, n_queries, n_keys), list(self.parts())
+        if len(parts) > _LONGEST_CHAIN:
+            return self._of_all([mask.bind(*sizes) for mask in parts])
         return type(self)(self.left.bind(*sizes), self.right.bind(*sizes))
 
     @property
@@ -90,8 +93,19 @@ class _Pair(Mask):
 
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
-        for mask in (self.left, self.right):
-            yield from mask.parts() if isinstance(mask, type(self)) else (mask,)
+        pending = [self.right, self.left]
+        while pending:
+            mask = pending.pop()
+            if isinstance(mask, type(self)):
+                pending += mask.right, mask.left
+            else:
+                yield mask
+
+    @classmethod
+    def _of_all(cls, masks: Sequence[Mask]) -> Self:
+        """Combine two or more masks, with as few levels of brackets as possible."""
+        halves = masks[: len(masks) // 2], masks[len(masks) // 2 :]
+        return cls(*(half[0] if len(half) == 1 else cls._of_all(half) for half in halves))
 
     def _classified(self, rows: range, cols: range, decisive: Coverage) -> Coverage:
         """Classify by each of the parts, the quick ones first, then by pairs. One that says `decisive` settles it."""
@@ -107,13 +121,14 @@ class _Pair(Mask):
                 open_parts.append(mask)
         if len(open_parts) < 2:
             return Coverage.PARTIAL if open_parts else coverage
-        return type(self)(reduce(type(self), open_parts[:-1]), open_parts[-1])._compared(rows, cols, decisive)
+        return self._of_all(open_parts)._compared(rows, cols, decisive)
 
     def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
         """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
         open_parts, is_slow = [], len(rows) * len(cols) > _FEW_PAIRS or not self.has_edges
         for mask in self.parts():
-            coverage = mask.classify(rows, cols) if is_slow and mask.has_edges else Coverage.PARTIAL
+            is_simple = not isinstance(mask.mask if isinstance(mask, Not) else mask, _Pair)  # else it asks its parts
+            coverage = mask.classify(rows, cols) if is_slow and is_simple and mask.has_edges else Coverage.PARTIAL
             if coverage is decisive:
                 return np.full((len(rows), len(cols)), decisive is Coverage.FULL)
             if coverage is Coverage.PARTIAL:

@@ -133,7 +133,7 @@ class SlidingWindow(Aligned):
 
     def __post_init__(self) -> None:
         for name in ("left", "right"):
-            remedy = "it counts the keys that are seen on that side; for no limit, give the number of all keys"
+            remedy = "it counts the keys that are seen on that side; for no limit, give the number of queries plus keys"
             object.__setattr__(self, name, min(whole_number(name, getattr(self, name), 0, remedy), FARTHEST))
         object.__setattr__(self, "offset", entries("offset", self.offset, _whole))
 
