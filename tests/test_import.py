@@ -93,3 +93,9 @@ def test_completion_shows_what_is_public_alone() -> None:
 
 def test_every_public_module_is_found_in_a_fresh_interpreter() -> None:
     assert run("import cqs; print(callable(cqs.backward.sink_logits_backward))") == "True\n"
+
+
+def test_threads_may_ask_for_different_names_at_the_same_time() -> None:
+    code = "import cqs, numpy, concurrent.futures as f; pool = f.ThreadPoolExecutor(4); "
+    code += "names = 'attention', 'attention_backward', 'Worker', 'masks'; "
+    assert run(code + "print(len(list(pool.map(lambda name: getattr(cqs, name), names))))") == "4\n"

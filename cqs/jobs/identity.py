@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs import masks
+import cqs.masks
 from cqs.errors import OptionError
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
@@ -141,7 +141,7 @@ def _value(name: str, value: Any, reads: bool) -> Any:
         shapes = {"shape": list(value.shape), "numbers": list(once.shape), "dtype": str(value.dtype)}
         return shapes | {_HASH: _array_hash(once) if reads else None}
     kind = type(value)
-    if kind in (ALiBi, Relative) or (isinstance(value, Mask) and getattr(masks, kind.__name__, None) is kind):
+    if kind in (ALiBi, Relative) or (isinstance(value, Mask) and getattr(cqs.masks, kind.__name__, None) is kind):
         arguments = {
             field.name: _value(name, getattr(value, field.name), reads) for field in fields(value) if field.init
         }
