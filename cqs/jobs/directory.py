@@ -15,7 +15,7 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import refuse_url
+from cqs.sources.files import is_there, refuse_url
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
 
@@ -50,7 +50,7 @@ class JobDirectory:
         refuse_url("job", self.path, remedy)
         try:
             path = Path(os.path.realpath(self.path))
-            path.is_dir()
+            is_there(path)
         except (ValueError, OSError) as error:  # such as a name that is too long
             raise OptionError.of("job", "be a path", f"{self.path!r} ({error})", remedy) from None
         object.__setattr__(self, "path", path)

@@ -136,9 +136,10 @@ _last: list[_PlannedTasks] = []  # of the job whose tasks this process was sent 
 
 
 def _received(key: str, plan: Plan) -> _PlannedTasks:
-    if not _last or _last[0].key != key:
-        _last[:] = [_PlannedTasks(key, plan)]
-    return _last[0]
+    known = next((tasks for tasks in _last if tasks.key == key), None)  # another thread may replace it at any time
+    tasks = _PlannedTasks(key, plan) if known is None else known
+    _last[:] = [tasks]
+    return tasks
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -22,6 +22,7 @@ __all__ = [
     "discard",
     "hold",
     "is_full",
+    "is_there",
     "keep",
     "output_path",
     "read_at",
@@ -117,13 +118,22 @@ def output_path(name: str, path: str | os.PathLike[str], suffixes: Sequence[str]
     if not os.access(target.parent, os.W_OK | os.X_OK):
         raise OptionError.of(name, "be in a directory that may be written to", text, "write elsewhere")
     try:
-        exists = target.exists()
+        exists = is_there(target)
     except OSError as error:
         raise OptionError.of(name, "be the name of a file", f"{text}: {error.strerror}", "choose another") from None
     if target.suffix != ".zarr" and exists and not target.is_file():
         kind = "a directory" if target.is_dir() else "neither a file nor a directory"
         raise OptionError.of(name, "be a regular file", f"{text}, which is {kind}", "write to another file")
     return target
+
+
+def is_there(path: Path) -> bool:
+    """Whether a path exists. Raise an `OSError` if it cannot, which `Path.exists` only did before Python 3.14."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def unfinished_of(target: Path) -> Path:

@@ -299,7 +299,8 @@ def _to_send(array: Any, name: str) -> Any:
         If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it.
     """
     is_zip = isinstance(array.store, import_zarr().storage.ZipStore)
-    if is_zip and getattr(array.store, "_zmode", None) in ("w", "x"):
+    modes = getattr(array.store, "_zmode", None), getattr(getattr(array.store, "_zf", None), "mode", None)
+    if is_zip and not {"w", "x"}.isdisjoint(modes):  # newer versions of Zarr only tell by the open file
         rule, got = "be readable in other processes", "a ZIP file that is being created"
         raise SourceError.of(name, rule, got, "close it, and open it with mode 'r'")
     attribute = "path" if is_zip else "root"
