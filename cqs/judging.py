@@ -19,6 +19,7 @@ __all__ = [
     "judge_out",
     "judged_by_few",
     "levels_of",
+    "smallest_normal",
 ]
 
 # Units in the last place that are allowed in addition to twice the error of the plain formula. Each merge rounds the
@@ -190,14 +191,19 @@ class Rounding:
         are of this size, times the eps of the type.
     formulas : list of array
         Evaluations of the plain formula with 16-bit factors.
+    floors : array or 0
+        Magnitudes that each element has if all factors that are rounded are the smallest normal number. Smaller
+        factors are rounded as coarsely as that one.
     """
 
     sizes: Floats
     formulas: list[Floats]
+    floors: Floats | int = 0
 
     def reshape(self, shape: tuple[int, ...]) -> "Rounding":
         """Return all arrays in another shape."""
-        return Rounding(self.sizes.reshape(shape), [x.reshape(shape) for x in self.formulas])
+        floors = self.floors if isinstance(self.floors, int) else self.floors.reshape(shape)
+        return Rounding(self.sizes.reshape(shape), [x.reshape(shape) for x in self.formulas], floors)
 
 
 def judged_by_few(judge: Callable[[int], list[Judged]], most: int) -> list[Judged]:
@@ -247,7 +253,8 @@ def judge(
     eps, sums = _eps(actual.dtype), plain[0].dtype
     narrower = eps if eps > _eps(sums) else 0
     granted = ULPS * _eps(sums) + narrower
-    smallest = max(_smallest(actual.dtype), _smallest(sums) / _eps(sums))
+    smallest = max(smallest_normal(actual.dtype), smallest_normal(sums) / _eps(sums))
+    floors = np.maximum(rounding.floors, smallest) if rounding and narrower else smallest
     level_of = np.broadcast_to(0 if levels is None else levels, actual.shape)
     with np.errstate(all="ignore"):
         widened, *rounded = (x.astype(actual.dtype).astype(exact.dtype) for x in (actual, *plain))
@@ -257,7 +264,7 @@ def judge(
         ulp = eps * max(float(abs(exact).max(initial=0, where=~undefined)), least)
         measures = {
             "absolute": _measure(errors, ULPS * ulp, level_of),
-            "relative": _measure(_shares(errors, np.maximum(magnitudes, smallest)), granted, level_of),
+            "relative": _measure(_shares(errors, np.maximum(magnitudes, floors)), granted, level_of),
             "rounding": (Deviation((), 0.0), np.zeros_like(finite)),
         }
         if rounding and narrower:
@@ -344,6 +351,6 @@ def _eps(dtype: Any) -> float:
     return 2.0**-7 if dtype.name == "bfloat16" else float(np.finfo(dtype).eps)
 
 
-def _smallest(dtype: Any) -> float:
+def smallest_normal(dtype: Any) -> float:
     """Return the smallest normal number."""
     return 2.0**-126 if dtype.name == "bfloat16" else float(np.finfo(dtype).smallest_normal)

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, refuse_gradients
+from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespace_of, on_host, refuse_gradients
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.judging import Rounding
@@ -28,7 +28,7 @@ _AREA = 2 << 20  # elements of a block of scores, keys or values: 16 MiB in floa
 
 
 def as_numpy(name: str, array: Any) -> npt.NDArray[Any]:
-    """Return a view of an array of any library as a NumPy array. bfloat16 and arrays on GPUs are copied.
+    """Return a view of an array of any library as a NumPy array. Arrays on GPUs are copied.
 
     Raises
     ------
@@ -41,7 +41,9 @@ def as_numpy(name: str, array: Any) -> npt.NDArray[Any]:
     refuse_gradients(**{name: array})
     is_bfloat16 = dtype_name(array) == "bfloat16" and not is_cupy(xp)
     try:
-        if is_bfloat16:  # not supported by NumPy's DLPack, so convert via float32, which is exact
+        if is_bfloat16 and is_tensor(array):
+            return on_host(array.resolve_neg().view(xp.int16)).view(dtype_of(np, "bfloat16"))
+        if is_bfloat16 and not is_of_jax(array):  # unknown to NumPy's DLPack; the way through float32 is exact
             return on_host(xp.astype(array, xp.float32)).astype(dtype_of(np, "bfloat16"))
         return on_host(array)
     except (BufferError, RuntimeError, TypeError, ValueError) as error:

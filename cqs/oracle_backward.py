@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
-from cqs.judging import Judgement, Rounding, judge_out, judged_by_few
+from cqs.judging import Judgement, Rounding, judge_out, judged_by_few, smallest_normal
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
 from cqs.oracle import EVALUATIONS
 from cqs.problem import DTYPES, dtype_name
@@ -121,7 +121,10 @@ class BackwardFormula:
                     rounded(x, x.dtype.type(2 ** (i / EVALUATIONS))) for x in (weights, dscores * slopes)
                 )
                 formulas.append(self._products(side.q, k, dout, of_weights, dscores, of_scores, scale))
-        return [Rounding(np.sqrt(size), list(evaluated)) for size, *evaluated in zip(sizes, *formulas, strict=True)]
+            tiny = np.broadcast_to(self.visible, weights.shape) * side.q.dtype.type(smallest_normal(self.q.dtype))
+            floors = self._products(abs(side.q), abs(k), abs(dout), tiny, 0 * tiny, tiny, abs(scale))
+        parts = zip(sizes, floors, *formulas, strict=True)
+        return [Rounding(np.sqrt(size), list(evaluated), floor) for size, floor, *evaluated in parts]
 
     def _scores(self, side: _Evaluation) -> tuple[Floats, Floats]:
         """Return the scaled scores, and the scores after all changes and the mask."""

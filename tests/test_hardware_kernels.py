@@ -11,6 +11,7 @@ from problems import DTYPES
 import cqs
 from cqs.errors import DTypeError, ShapeError
 from cqs.masks import Causal
+from cqs.oracle import as_numpy
 from cqs.scores import Relative
 from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.verify import verify_rows
@@ -197,3 +198,21 @@ def test_sink_logits_of_another_shape_are_refused() -> None:
     ):
         with pytest.raises(ShapeError, match=r"`sink_logits` must broadcast to \(\*B, H\) = \(2,\), got shape \(5,\)"):
             check(sink_logits=np.zeros(5, np.float32))
+
+
+def test_weights_that_are_subnormal_in_float16_are_rounded_more_coarsely() -> None:
+    dout, q, k, v = drawn(0, "float16", (2, 8, 64), (2, 8, 64), (2, 512, 64), (2, 512, 64))
+    q *= 4
+    found = gradients(dout, q, k, v)
+    assert_exact_gradients(found, dout, q, k, v)
+    sizes = abs(found[2][0]).max(axis=-1)
+    found[2][0, abs(sizes - 1e-4).argmin()] = 0  # a key that gets little attention
+    with pytest.raises(AssertionError, match="dv is off"):
+        assert_exact_gradients(found, dout, q, k, v)
+
+
+def test_tensors_of_bfloat16_are_not_copied_to_be_checked() -> None:
+    torch = pytest.importorskip("torch")
+    x = torch.randn(5, 3, 4).bfloat16().transpose(0, 1)
+    assert as_numpy("x", x).ctypes.data == x.data_ptr()
+    np.testing.assert_array_equal(as_numpy("x", x).astype(np.float32), x.float().numpy())
