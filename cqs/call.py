@@ -31,7 +31,7 @@ from cqs.sources.overlap import is_in, refuse_shared
 from cqs.types import Array
 from cqs.units import format_bytes, parse_bytes
 
-__all__ = ["Call", "abandoned_on_error", "prepare_call"]
+__all__ = ["Call", "abandoned_on_error", "check_memory", "prepare_call"]
 
 _LARGE = 1 << 30  # bytes of q, k and v; less does not need more memory than machines have
 
@@ -155,7 +155,7 @@ def prepare_call(
         if open_job is not None:
             _check_keeping(open_job, place.engine, out)
         if is_run and place.memory is None and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
-            _check_memory(plan)
+            check_memory(problem, lambda: plan.projected_bytes)
         if open_job is not None and is_run:
             open_job = open_job.begin(plan)
             place, plan = decide(open_job)  # the plan may differ if another run has just begun the job
@@ -164,12 +164,12 @@ def prepare_call(
         yield Call(plan, source, target, runner, scores, logits, hand_out, open_job, chosen)
 
 
-def _check_memory(plan: Plan) -> None:
+def check_memory(p: AttentionProblem, projected: Callable[[], int]) -> None:
     """Refuse a call without a limit that would need more memory than there is. The system might end the process."""
-    p, total = plan.problem, total_memory()
-    if total is None or p.input_bytes(p.n_queries, p.n_keys) < _LARGE or plan.projected_bytes <= total:
+    total = total_memory()
+    if total is None or p.input_bytes(p.n_queries, p.n_keys) < _LARGE or projected() <= total:
         return
-    rule = f"be given, since this call needs up to {format_bytes(plan.projected_bytes)}"
+    rule = f"be given, since this call needs up to {format_bytes(projected())}"
     remedy = f"this machine has {format_bytes(total)}: write `memory='{format_bytes(total // 2)}'`, say"
     raise BudgetError.of("memory", rule, "None", remedy)
 

@@ -115,3 +115,13 @@ def test_looking_for_huge_log_sum_exps_copies_few_of_them(last: float) -> None:
     with tracing():
         assert is_coarse(lse) == (last != 0)
         assert tracemalloc.get_traced_memory()[1] < MIB
+
+
+def test_a_map_of_files_that_the_machine_cannot_hold_asks_for_a_budget(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 20 * MIB)
+    monkeypatch.setattr("cqs.call._LARGE", 0)
+    files = saved(tmp_path, np.ones((1, 1, 64), np.float32), np.ones((1, 100_000, 64), np.float32))
+    lse = np.full((1, 1), 8 + np.log(100_000), np.float32)
+    with pytest.raises(BudgetError, match=r"`memory` must be given.*write `memory='10.0 MiB'`"):
+        cqs.attention_map(*files, lse, workers=1)
+    assert cqs.attention_map(*files, lse, memory="10.0 MiB").sum() == pytest.approx(1, rel=1e-4)

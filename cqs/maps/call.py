@@ -11,6 +11,7 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
+from cqs.call import check_memory
 from cqs.checks import check_inputs, check_listener, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
@@ -171,10 +172,14 @@ def _plan(
     has_rest: bool,
 ) -> tuple[Plan, int | None]:
     """Return the plan, and the budget of the call of attention before it, for log-sum-exps or their rounding errors."""
-    if scheduler.memory is None:
-        return cached_plan(scheduler, problem), None
     rows, columns = map(BinSizes.of, bins)
     make = partial(MapCandidate, rows=rows, columns=columns, computes_lse=computes_lse, has_rest=has_rest)
+    if scheduler.memory is None:
+        plan = cached_plan(scheduler, problem)
+        if not plan.setting.executor_workers and any(x.is_staged for x in inputs.values()):
+            usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
+            check_memory(problem, usual.projected_bytes)
+        return plan, None
     best = fastest_within(make, problem, scheduler, inputs)
     return best.plan(), parse_bytes("memory", scheduler.memory) - best.bins_bytes - best.lse_bytes * has_rest
 
