@@ -368,7 +368,7 @@ def _check_shape(bias: Array | Relative, shape: tuple[int, ...], problem: Attent
             raise ShapeError.of("bias", rule, f"shape {shape}", remedy)
     elif len(shape) < 2 or not broadcasts(shape, (*heads, T, S)):
         rule = f"have two axes or more, which broadcast to (*B, H, T, S) = {(*heads, T, S)}"
-        raise ShapeError.of("bias", rule, f"shape {shape}", "axes of length 1 stand for all")
+        raise ShapeError.of("bias", rule, f"shape {shape}", "axes of length 1 stand for all, as in `x[None]`")
 
 
 def checked_sink_logits(logits: Array, problem: AttentionProblem, like: Array) -> Array:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.hints import hints_of_lse, hints_of_out
 from cqs.judging import ULPS, Judgement, judge_lse, judge_out, judged_by_few, levels_of
 from cqs.masks import Mask
 from cqs.oracle import EVALUATIONS, Rows, as_numpy
@@ -138,8 +139,10 @@ def assert_exact(
         return judgements
 
     arrays = {"out": out} if lse is None else {"out": out, "lse": lse}
-    compared = zip(judged_by_few(judged, EVALUATIONS), arrays.values(), strict=True)
-    _assert_passed(dict(zip(arrays, compared, strict=True)), exact)
+    judgements = judged_by_few(judged, EVALUATIONS)
+    hints = [] if judgements[0].passed else hints_of_out(problem, out)
+    hints += [] if lse is None else hints_of_lse(lse, judgements[1])
+    _assert_passed(dict(zip(arrays, zip(judgements, arrays.values(), strict=True), strict=True)), exact, hints)
 
 
 def assert_exact_gradients(
@@ -183,8 +186,10 @@ def assert_exact_gradients(
     -----
     The formula holds all T x S scores of all heads in memory. Errors are compared with the largest error of the
     formula, as for outputs. For 16-bit gradients, the third rule of `assert_exact` compares them with the formula whose
-    weights and gradients of scores are rounded to 16 bits, as matrix hardware does. If one row has scores in the
-    thousands, its weights are inaccurate in float32, and errors in other rows may go unnoticed.
+    weights and gradients of scores are rounded to 16 bits, as matrix hardware does. Magnitudes are then at least what
+    they would be if all visible weights and gradients of scores were the smallest normal number, 6e-5 in float16. If
+    one row has scores in the thousands, its weights are inaccurate in float32, and errors in other rows may go
+    unnoticed.
     """
     q, k, v, dout = (as_numpy(name, x) for name, x in (("q", q), ("k", k), ("v", v), ("dout", dout)))
     bias = _readable(bias)
@@ -320,7 +325,9 @@ def _check_shape(name: str, actual: Floats, shape: tuple[int, ...]) -> None:
         raise AssertionError(f"{name} must have shape {shape}, got {actual.shape}")
 
 
-def _assert_passed(compared: dict[str, tuple[Judgement, Floats]], exact: dict[str, Floats] | None = None) -> None:
+def _assert_passed(
+    compared: dict[str, tuple[Judgement, Floats]], exact: dict[str, Floats] | None = None, hints: Sequence[str] = ()
+) -> None:
     """Raise an `AssertionError` that says what is wrong with any of the arrays, and which of them are exact."""
     faults = [
         _fault(name, judged, x, (exact or {}).get(name)) for name, (judged, x) in compared.items() if not judged.passed
@@ -330,7 +337,7 @@ def _assert_passed(compared: dict[str, tuple[Judgement, Floats]], exact: dict[st
         *others, last = passed
         faults.append(f"{', '.join(others)} and {last} are exact" if others else f"{last} is exact")
     if faults:  # `python -O` would remove an `assert`
-        raise AssertionError("; ".join(faults))
+        raise AssertionError("; ".join([*faults, *hints]))
 
 
 def _fault(name: str, judgement: Judgement, x: Floats, exact: Floats | None) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
+from os import PathLike
 from typing import Any, cast
 
 import numpy as np
@@ -12,6 +13,7 @@ from array_api_compat import is_array_api_obj, is_dask_array
 from cqs.checks import check_places, whole_number
 from cqs.critical_rows import border_rows, edge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.hints import hints_of_lse, hints_of_out
 from cqs.judging import Deviation, Judgement, judge_lse, judge_out, judged_by_few, levels_of
 from cqs.masks import Mask, NoMask
 from cqs.masks.entries import entry
@@ -43,10 +45,13 @@ class Verification(Judgement):
         Number of rows that were computed again, over all heads.
     lse : Verification or None
         Result for the log-sum-exp, if that was given.
+    hints : tuple of str
+        Likely reasons for a failure, such as a log-sum-exp to base 2.
     """
 
     n_rows: int = 0
     lse: "Verification | None" = None
+    hints: tuple[str, ...] = ()
 
     @property
     def passed(self) -> bool:
@@ -176,7 +181,7 @@ def verify_rows(
             of_lse = None if lse is None else _together(n_checked, [of_rows[1] for of_rows in judgements])
             return [replace(_together(n_checked, [of_rows[0] for of_rows in judgements]), lse=of_lse)]
 
-        return judged_by_few(checked, EVALUATIONS)[0]
+        return check.with_hints(judged_by_few(checked, EVALUATIONS)[0])
 
 
 def _readable(name: str, x: Any) -> Any:
@@ -209,6 +214,8 @@ def _check_plan(planned: AttentionProblem, problem: AttentionProblem) -> None:
 def _checked_lse(lse: Any, problem: AttentionProblem) -> Floats | None:
     if lse is None:
         return None
+    if isinstance(lse, str | PathLike):
+        raise OptionError.of("lse", "be an array", "a path", "give `np.load(path, mmap_mode='r')`")
     array, remedy = as_numpy("lse", lse), "give what `return_lse=True` returned"
     if array.shape != problem.lse_shape:
         raise ShapeError.of("lse", f"have the shape {problem.lse_shape}", array.shape, remedy)
@@ -267,6 +274,16 @@ class _Check:
         )
         lse = None if self.lse is None else self.lse[head][numbers]
         return [_placed(judgement, head, numbers) for judgement in _judge(self.out.rows(head, numbers), lse, rows, n)]
+
+    def with_hints(self, found: Verification) -> Verification:
+        """Return a result with the likely reasons for its failure, if it is one."""
+        hints = []
+        if found.worst is not None and not replace(found, lse=None).passed:
+            *head, row, _ = found.worst
+            hints += hints_of_out(self.problem, self.out.rows(tuple(head), np.arange(max(row - 15, 0), row + 1)))
+        if self.lse is not None and found.lse is not None:
+            hints += hints_of_lse(self.lse, found.lse)
+        return replace(found, hints=tuple(hints))
 
     def _changed(self, head: Index, numbers: Integers, scores: Floats, keys: slice) -> Floats:
         """Apply softcap, bias and `score_mod` as their formulas say."""

@@ -110,7 +110,7 @@ def test_verify_refuses_what_is_not_complete_by_name(cli: Run, qkv: Any, tmp_pat
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("verify inputs.npz", ["1 files"]),
+        ("verify inputs.npz", ["hold the arrays q, k, v and out"]),
         ("verify q.npy k.npy v.npy", ["3 files"]),
         ("verify inputs.npz nope.npy", ["`OUT` must be a file that exists, got nope.npy"]),
         ("verify inputs.npz inputs.npz", ["be a .npy file"]),

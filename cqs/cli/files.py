@@ -1,4 +1,4 @@
-"""Inputs in .npy, .npz and Zarr files, and checks of output paths."""
+"""Inputs in .npy, .npz, .safetensors and Zarr files, and checks of output paths."""
 
 import lzma
 import os
@@ -13,9 +13,12 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from cqs.backend.arrays import dtype_of
+from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, unfinished_of
 from cqs.sources.overlap import is_in
+from cqs.units import shortened
 
 __all__ = [
     "FileInput",
@@ -23,6 +26,7 @@ __all__ = [
     "check_output",
     "input_of",
     "inputs_of",
+    "read_archive",
     "read_array",
     "refuse_missing",
     "refuse_unfinished",
@@ -38,7 +42,7 @@ _UNREADABLE = (
 
 
 def inputs_of(paths: Sequence[str]) -> tuple[FileInput, ...]:
-    """Return the queries, keys and values for `cqs.attention`, from three paths or one .npz archive.
+    """Return the queries, keys and values for `cqs.attention`, from three paths or one archive.
 
     A .npy file in Fortran order cannot be read by rows, so it is memory-mapped.
 
@@ -53,46 +57,62 @@ def inputs_of(paths: Sequence[str]) -> tuple[FileInput, ...]:
         return tuple(map(input_of, paths))
     if len(paths) != 1:
         raise OptionError.of("FILE", "be q.npy k.npy v.npy, or one inputs.npz", f"{len(paths)} files", "give 1 or 3")
-    (path,) = paths
+    return tuple(read_archive(paths[0], ("q", "k", "v")).values())
+
+
+def read_archive(path: str, needed: Sequence[str], optional: Sequence[str] = ()) -> dict[str, npt.NDArray[Any]]:
+    """Return arrays of an archive by their names, in the order given. An .npz is loaded, a .safetensors file mapped."""
     if os.path.isdir(path) or not _is_archive(path):
-        rule = "be an .npz archive with q, k and v, if it is the only input"
-        remedy = "give three .npy or Zarr files, or an .npz archive"
-        raise OptionError.of(path, rule, "another kind of file", remedy)
+        rule = f"be an .npz archive or a .safetensors file with {_listed(needed)}, if it is the only input"
+        raise OptionError.of(path, rule, "another kind of file", "or give each as a .npy or Zarr file")
+    _refuse_pickles(path)
+    names, arrays = (read_safetensors if is_safetensors(path) else _read_npz)(path, [*needed, *optional])
+    if not set(needed) <= set(arrays):
+        remedy = f"give them these names, as in `np.savez(path, {', '.join(f'{x}={x}' for x in needed)})`"
+        raise OptionError.of(path, f"hold the arrays {_listed(needed)}", shortened(", ".join(names)) or "none", remedy)
+    return arrays
+
+
+def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, npt.NDArray[Any]]]:
     try:
         with open(path, "rb") as file, np.load(file, allow_pickle=False) as archive:
-            names = archive.files
-            arrays = {name: archive[name] for name in ("q", "k", "v") if name in names}
+            names, arrays = archive.files, {name: archive[name] for name in wanted if name in archive.files}
     except _UNREADABLE as error:
         raise _unreadable(path, "a complete .npz archive of numbers", error) from None
-    if len(arrays) < 3:
-        got = ", ".join(names) or "none"
-        raise OptionError.of(path, "hold the arrays q, k and v", got, "write it with `np.savez(path, q=q, k=k, v=v)`")
-    return arrays["q"], arrays["k"], arrays["v"]
+    return names, {name: _as_saved(x) for name, x in arrays.items()}
+
+
+def _as_saved(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Return a loaded array as a plain one, with the dtype that it had: NumPy saves bfloat16 as two bytes."""
+    array = np.asarray(array)
+    return array.view(dtype_of(np, "bfloat16")) if array.dtype == np.dtype("V2") else array
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
 def input_of(path: str) -> FileInput:
     """Return the path itself, or for a .npy file in Fortran order its memory-mapped array."""
     if os.path.isdir(path):
         return path
-    if _is_archive(path):
-        raise _archive(path)
+    _refuse_archive(path)
     try:
         array = np.load(path, mmap_mode="r", allow_pickle=False)
     except _UNREADABLE:
         return path  # reading it later raises an error that explains the problem
-    return path if array.flags.c_contiguous else array.view(np.ndarray)
+    return path if array.flags.c_contiguous else _as_saved(array)
 
 
 def read_array(option: str, path: str) -> npt.NDArray[Any]:
     """Return the .npy file that an option names, as a read-only memory map."""
     _refuse_missing(option, path)
-    if _is_archive(path):
-        raise _archive(path)
+    _refuse_archive(path)
     try:
         array: npt.NDArray[Any] = np.lib.format.open_memmap(path, "r")
     except _UNREADABLE as error:
         raise _unreadable(path, "a complete .npy file of numbers", error) from None
-    return array.view(np.ndarray)
+    return _as_saved(array)
 
 
 class MappedFiles:
@@ -133,16 +153,21 @@ def refuse_unfinished(path: str) -> None:
         raise OptionError.of(path, "be a finished output", got, "run `cqs run` again")
 
 
-def _archive(path: str) -> OptionError:
+def _refuse_pickles(path: str) -> None:
     if path.endswith((".pt", ".pth")):
-        remedy = "convert it, as in `np.save('q.npy', torch.load(path).numpy())`"
-        return OptionError.of(path, "be a .npy file", "a file of PyTorch", remedy)
-    return OptionError.of(path, "be a .npy file", "an .npz archive", "give it alone, or its arrays as .npy files")
+        remedy = "`torch.load` it, and write one file by `safetensors.torch.save_file({'q': q, 'k': k, 'v': v}, path)`"
+        raise OptionError.of(path, "be a file of NumPy, Zarr or safetensors", "a file of PyTorch", remedy)
+
+
+def _refuse_archive(path: str) -> None:
+    if _is_archive(path):
+        _refuse_pickles(path)
+        raise OptionError.of(path, "be a .npy file", "an archive", "give it alone, or its arrays as .npy files")
 
 
 def _is_archive(path: str) -> bool:
     with open(path, "rb") as file:
-        return file.read(2) == b"PK"
+        return file.read(2) == b"PK" or is_safetensors(path)
 
 
 def _unreadable(path: str, expected: str, error: Exception) -> OptionError:

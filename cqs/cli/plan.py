@@ -40,7 +40,7 @@ _SHAPE = ("tokens", "heads", "dim", "kv_heads", "value_dim", "key_tokens", "batc
 def add_parser(parsers: Parsers) -> None:
     """Add the command to the parser."""
     parser = add_command(parsers, "plan", _USAGE, "show what a run would do, without running it", _EPILOG)
-    parser.add_argument("files", nargs="*", type=path, metavar="FILE", help="q, k and v, or one .npz that holds them")
+    parser.add_argument("files", nargs="*", type=path, metavar="FILE", help="q, k and v, or one .npz or .safetensors")
     shape = parser.add_argument_group("shapes, in place of files")
     shape.add_argument("--tokens", type=whole, metavar="T", help="queries, and keys unless --key-tokens is given")
     shape.add_argument("--heads", type=whole, metavar="H", help="query heads")

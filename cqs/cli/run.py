@@ -17,6 +17,7 @@ from cqs.cli.interrupts import ending_at_once
 from cqs.cli.job import progress_of
 from cqs.cli.loading import load_kernel
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, tasks
+from cqs.cli.safetensors import is_safetensors
 from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
 from cqs.errors import OptionError
@@ -33,11 +34,12 @@ __all__ = ["add_parser", "command"]
 
 _USAGE = "[options] (Q K V | INPUTS.npz) (-o OUT | --job DIR --tasks TASKS)"
 _EPILOG = """\
-Arrays are (..., heads, tokens, width), of float16, float32 or float64; keys may
-have fewer heads than queries. Inputs are .npy files or Zarr arrays, of which
-only what a task needs is read, or one .npz, which is loaded. The output, .npy
-or .zarr, appears under its name only when it is complete: until then, and
-after Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted.
+Arrays are (..., heads, tokens, width), of bfloat16, float16, float32 or
+float64; keys may have fewer heads than queries. Inputs are .npy files or Zarr
+arrays, of which only what a task needs is read; or one .npz, which is loaded,
+or one .safetensors file, which is mapped into memory. The output, .npy or
+.zarr, appears under its name only when it is complete: until then, and after
+Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted.
 With --job the same command resumes where it was interrupted; with --tasks as
 well it computes only those, as one of several machines, and writes no output:
 that does the run without --tasks. `cqs job DIR` says how far a job has come.
@@ -54,7 +56,7 @@ examples:
 def add_parser(parsers: Parsers) -> None:
     """Add the command to the parser."""
     parser = add_command(parsers, "run", _USAGE, "compute attention over arrays in files", _EPILOG)
-    parser.add_argument("files", nargs="+", type=path, metavar="FILE", help="q, k and v, or one .npz that holds them")
+    parser.add_argument("files", nargs="+", type=path, metavar="FILE", help="q, k and v, or one .npz or .safetensors")
     parser.add_argument("-o", "--out", type=path, metavar="OUT", help="where the output goes: .npy or .zarr")
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="where the log-sum-exp of each query is written")
     add_common(parser, "memory", "workers", "strategy")
@@ -78,7 +80,7 @@ def command(args: Arguments) -> int:
     _check_what_is_written(args)
     refuse_missing(args.files)
     targets = _targets(args)
-    mapped = MappedFiles([args.mask, args.bias, *(args.files if len(args.files) == 3 else ())])
+    mapped = MappedFiles([args.mask, args.bias, *(x for x in args.files if len(args.files) == 3 or is_safetensors(x))])
     inputs = inputs_of(args.files)
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)

@@ -10,7 +10,7 @@ from typing import Any
 
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
-from cqs.cli.files import input_of, inputs_of, read_array, refuse_missing, refuse_unfinished
+from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, path, whole
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
@@ -22,7 +22,7 @@ from cqs.verify import Verification, verify_rows
 
 __all__ = ["add_parser", "command", "error_rows", "verdict", "verification_json"]
 
-_USAGE = "[options] (Q K V | INPUTS.npz) OUT"
+_USAGE = "[options] (Q K V OUT | INPUTS.npz OUT | DUMP)"
 _EPILOG = """\
 Some rows of every head are computed again in float64, straight from the files
 and a little at a time, whatever wrote the output: the first, the last, those on
@@ -33,10 +33,14 @@ precision, and 8 units in the last place more, in all, and of each number as a
 share of the values that it is made of. 16-bit outputs of 16-bit inputs are
 also compared with what rounding can do. Exit code 1: the result is not exact.
 
+A DUMP is one .safetensors file or .npz with the arrays q, k, v and out, and
+perhaps lse, which is then checked as well. Keep the dtypes of the kernel.
+
 examples:
   cqs verify q.npy k.npy v.npy out.npy --causal
   cqs verify q.zarr k.zarr v.zarr out.zarr --memory 256MiB --window 1024
   cqs verify inputs.npz out.npy --lse lse.npy --rows 1000
+  cqs verify dump.safetensors --causal --tokens-first
 """
 
 
@@ -44,12 +48,15 @@ def add_parser(parsers: Parsers) -> None:
     """Add the command to the parser."""
     parser = add_command(parsers, "verify", _USAGE, "check an output against float64", _EPILOG)
     parser.add_argument(
-        "files", nargs="+", type=path, metavar="FILE", help="q, k and v, or one .npz, and then the output"
+        "files", nargs="+", type=path, metavar="FILE", help="q, k and v, or one archive; then the output"
     )
     parser.add_argument(
         "--rows", type=_rows, default=64, metavar="N", help="random rows of each head (default 64), or all"
     )
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="log-sum-exp of each query, to check as well")
+    parser.add_argument(
+        "--tokens-first", action="store_true", help="q, k, v and the output are (..., tokens, heads, width)"
+    )
     parser.add_argument("--seed", type=whole, default=0, metavar="N", help="which rows are drawn (default 0)")
     add_common(parser, "memory", "workers", "strategy", "json")
     add_choices(parser)
@@ -58,20 +65,12 @@ def add_parser(parsers: Parsers) -> None:
 
 def command(args: Arguments) -> int:
     """Run the command."""
-    *paths, output = args.files
-    if len(paths) not in (1, 3):
-        rule = "be q.npy k.npy v.npy out.npy, or inputs.npz out.npy"
-        raise OptionError.of("FILE", rule, f"{len(args.files)} files", "give 2 or 4")
-    refuse_unfinished(output)
-    refuse_missing(paths, output)
-    (q, k, v), out = inputs_of(paths), input_of(output)
-    if any(os.path.samefile(output, path) for path in paths):
-        raise OptionError.of("OUT", "be another file than the inputs", output, "give what `cqs run` wrote, last")
+    output = args.files[-1]
+    q, k, v, out, lse = _arrays(args)
     plan, choice = _plan(args, (q, k, v), output)
     p = plan.problem
     with progress_bar("checking heads", p.n_batch_heads) as report:
         started = perf_counter()
-        lse = None if args.lse is None else read_array("--lse", args.lse)
         options: dict[str, Any] = {"n_rows": args.rows, "seed": args.seed, "plan": plan, "report": report, "lse": lse}
         verification = verify_rows(out, q, k, v, **choice, **options)
         seconds = perf_counter() - started
@@ -85,6 +84,33 @@ def command(args: Arguments) -> int:
         print_table(f"cqs verify {output}", [("checked", rows), *error_rows(verification)])
         print_verdict(verdict(verification), verification.passed)
     return 0 if verification.passed else 1
+
+
+def _arrays(args: Arguments) -> tuple[Any, ...]:
+    """Return q, k, v, the output, and the log-sum-exp or None."""
+    *paths, output = args.files
+    if len(paths) not in (0, 1, 3):
+        rule = "be q.npy k.npy v.npy out.npy, or inputs.npz out.npy, or one archive with all four"
+        raise OptionError.of("FILE", rule, f"{len(args.files)} files", "give 1, 2 or 4")
+    refuse_unfinished(output)
+    refuse_missing(paths, output)
+    names = "q", "k", "v", "out"
+    if paths:
+        arrays = dict(zip(names, (*inputs_of(paths), input_of(output)), strict=True))
+    else:
+        arrays = {**read_archive(output, names, optional=["lse"])}
+    if any(os.path.samefile(output, path) for path in paths):
+        raise OptionError.of("OUT", "be another file than the inputs", output, "give what `cqs run` wrote, last")
+    lse = arrays.get("lse") if args.lse is None else read_array("--lse", args.lse)
+    return *(_heads_first(name, arrays[name]) if args.tokens_first else arrays[name] for name in names), lse
+
+
+def _heads_first(name: str, x: FileInput) -> FileInput:
+    """Return a view of an array or a .npy file, with the axes of tokens and heads swapped."""
+    if isinstance(x, str) and os.path.isdir(x):
+        raise OptionError.of("--tokens-first", "not be given with Zarr arrays", x, "save them as .npy files")
+    array = read_array(name, x) if isinstance(x, str) else x
+    return array.swapaxes(-3, -2) if array.ndim > 2 else array  # others are refused later
 
 
 def _rows(text: str) -> int | None:
@@ -109,7 +135,7 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
 
 def verification_json(verification: Verification) -> dict[str, object]:
     """Return the result of a verification as JSON values."""
-    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst"
+    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst", "hints"
     of_measure = "error", "bound", "plain_error", "worst"
     rounding = verification.rounding
     measures = {"relative": verification.relative} | ({"rounding": rounding} if rounding.worst else {})
@@ -141,11 +167,16 @@ def verdict(verification: Verification) -> str:
     if verification.passed:
         return "Passed: as exact as the plain formula."
     if verification.lse is not None and replace(verification, lse=None).passed:
-        return f"{verdict(verification.lse)} This is about the log-sum-exp; the output is exact."
-    conclusion = "this is not the attention of these inputs, masks and scores"
+        fault = f"{_fault(verification.lse)}. This is about the log-sum-exp; the output is exact"
+    else:
+        fault = f"{_fault(verification)}; this is not the attention of these inputs, masks and scores"
+    return f"FAILED: {fault}." + "".join(f" Hint: {hint}." for hint in verification.hints)
+
+
+def _fault(verification: Verification) -> str:
     if verification.n_broken:
         place = f"the first at {verification.first_broken}"
-        return f"FAILED: {verification.n_broken:,} numbers are NaN or infinite, or should be, {place}; {conclusion}."
+        return f"{verification.n_broken:,} numbers are NaN or infinite, or should be, {place}"
     names = (
         ("largest error", verification.absolute),
         ("largest error relative to values", verification.relative),
@@ -153,4 +184,4 @@ def verdict(verification: Verification) -> str:
     )
     name, measure = next((name, measure) for name, measure in names if not measure.is_within)
     times = f"{measure.error / measure.bound:.3g} times " if measure.bound else "more than "
-    return f"FAILED: the {name}, at {measure.worst}, is {times}what is allowed; {conclusion}."
+    return f"the {name}, at {measure.worst}, is {times}what is allowed"

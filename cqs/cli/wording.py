@@ -29,12 +29,14 @@ def in_options(message: str, command: str = "") -> str:
     '`--rows` must be at least 1, got 0'
     >>> in_options("give `out=` a file, or use kernel='auto'")
     'give `-o` a file, or use --kernel auto'
+    >>> in_options("write `memory='2 GiB'`")
+    'write `--memory 2GiB`'
     """
     options = _OPTIONS | ({} if command == "quorum" else {"W": "--workers"})  # `cqs quorum` has an argument W
     if command == "verify":
         options["out"] = "OUT"
     named = _NAMED.sub(lambda match: f"`{options[match[1]]}`" if match[1] in options else match[0], message)
-    return _GIVEN.sub(lambda match: f"{options[match[1]]} {match[2] or match[3] or ''}".rstrip(), named)
+    return _GIVEN.sub(lambda m: f"{options[m[1]]} {(m[2] or m[3] or '').replace(' ', '')}".rstrip(), named)
 
 
 def near(wrong: str, known: Iterable[str]) -> str:

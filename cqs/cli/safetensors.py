@@ -1,0 +1,63 @@
+"""Arrays of a .safetensors file as memory maps. Its own library copies them for NumPy, and maps them only for PyTorch.
+
+The file begins with the length of a header, in 8 bytes. That is JSON with the dtype, shape and bytes of each array.
+"""
+
+import json
+import os
+from collections.abc import Iterable
+from math import prod
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from cqs.backend.arrays import dtype_of
+from cqs.errors import DTypeError, OptionError
+
+__all__ = ["is_safetensors", "read_safetensors"]
+
+_DTYPES = {"F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16"}
+_LONGEST_HEADER = 100_000_000  # bytes, as in the format's own library
+
+
+def is_safetensors(path: str) -> bool:
+    """Whether a path is named like such a file."""
+    return path.endswith(".safetensors")
+
+
+def read_safetensors(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[str, npt.NDArray[Any]]]:
+    """Return the names of all arrays, and read-only maps of the wanted ones that are there.
+
+    Raises
+    ------
+    OptionError, DTypeError
+        If the file is damaged, or a wanted array has no floating-point numbers of 16 bits or more.
+    """
+    with open(path, "rb") as file:
+        length, size = int.from_bytes(file.read(8), "little"), os.fstat(file.fileno()).st_size
+        if length > min(size - 8, _LONGEST_HEADER):
+            raise _damaged(path, "its header is cut off")
+        try:
+            header = dict(json.loads(file.read(length)))
+            entries = {name: header[name] for name in wanted if name in header}
+            data = np.memmap(file, np.uint8, "r").view(np.ndarray)[8 + length :]
+            arrays = {name: _array(name, entry, data) for name, entry in entries.items()}
+        except DTypeError:
+            raise
+        except (ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
+            raise _damaged(path, f"{type(error).__name__}: {error}") from None
+    return [str(name) for name in header if name != "__metadata__"], arrays
+
+
+def _array(name: str, entry: dict[str, Any], data: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    if entry["dtype"] not in _DTYPES:
+        raise DTypeError.of(name, f"have one of the types {', '.join(_DTYPES)}", entry["dtype"], "convert it first")
+    dtype, shape, (start, stop) = dtype_of(np, _DTYPES[entry["dtype"]]), entry["shape"], entry["data_offsets"]
+    if min(start, *shape, 0) < 0 or stop > len(data) or stop - start != prod(shape) * np.dtype(dtype).itemsize:
+        raise ValueError(f"the bytes of {name} are not all there")
+    return data[start:stop].view(dtype).reshape(shape)
+
+
+def _damaged(path: str, reason: str) -> OptionError:
+    return OptionError.of(path, "be a complete .safetensors file", f"one that is not ({reason})", "write it again")

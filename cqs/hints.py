@@ -1,0 +1,48 @@
+"""Likely reasons why a result fails the check of exactness: conventions in which kernels and their files differ."""
+
+from math import isclose, log
+
+import numpy as np
+
+from cqs.judging import Judgement
+from cqs.problem import AttentionProblem
+from cqs.types import Floats
+
+__all__ = ["hints_of_lse", "hints_of_out"]
+
+_MANY_HEADS = 128  # more than models have
+_ENOUGH = 16  # distinct numbers, which do not all fit in 16 bits by chance
+
+
+def hints_of_out(problem: AttentionProblem, some_rows: Floats) -> list[str]:
+    """Return what may explain why an output is wrong, given some of its rows."""
+    hints = []
+    if problem.n_heads > max(problem.n_queries, _MANY_HEADS):
+        sizes = f"{problem.n_heads} heads of {problem.n_queries} queries"
+        hints.append(f"there are {sizes}: axes must be (..., heads, tokens, width), and perhaps two are swapped")
+    narrower = _narrower_dtype(some_rows)
+    if narrower is not None:
+        hints.append(f"the output seems to be rounded to {narrower}: if so, give it and the inputs in that dtype")
+    return hints
+
+
+def hints_of_lse(lse: Floats, judgement: Judgement) -> list[str]:
+    """Return what may explain why a log-sum-exp is wrong."""
+    if judgement.passed or judgement.worst is None:
+        return []
+    is_of_base_2 = isclose(judgement.error, abs(float(lse[judgement.worst])) * (1 - log(2)), rel_tol=0.01)
+    return ["the log-sum-exp seems to be to base 2: multiply it by ln(2)"] * is_of_base_2
+
+
+def _narrower_dtype(x: Floats) -> str | None:
+    """Return the 16-bit dtype that has all numbers of a wider array, if there is one.
+
+    >>> _narrower_dtype(np.linspace(1, 2, 100).astype(np.float16).astype(np.float32))
+    'float16'
+    """
+    if x.dtype.itemsize == 2 or len(numbers := np.unique(x[np.isfinite(x)])) < _ENOUGH:
+        return None
+    with np.errstate(all="ignore"):
+        bfloat16 = (numbers.astype(np.float32).view(np.uint32) & 0xFFFF0000).view(np.float32)
+        rounded: dict[str, Floats] = {"bfloat16": bfloat16, "float16": numbers.astype(np.float16)}
+    return next((name for name, y in rounded.items() if np.array_equal(y, numbers)), None)
