@@ -1,4 +1,4 @@
-"""Pickling of values that hold arrays. NumPy writes a broadcast array in full, such as T x S for a mask of keys."""
+"""Pickling of values that hold arrays, without numbers that are repeated or that the receiver does not read."""
 
 from dataclasses import fields
 from typing import Any, NamedTuple
@@ -6,27 +6,61 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["reduce_compactly"]
+__all__ = ["needed_at", "reduce_compactly"]
+
+Place = tuple[slice, ...]  # one for each axis
 
 
-class _Broadcast(NamedTuple):
-    numbers: npt.NDArray[Any]
+class _Needed(np.ndarray[Any, Any]):
+    """An array of which a pickle needs only some places. Its views are like any array."""
+
+    places: list[Place] | None = None
+
+
+class _Packed(NamedTuple):
+    """Parts of an array of some `shape`, which is broadcast to `whole`."""
+
+    parts: list[tuple[Place, npt.NDArray[Any]]]
+    dtype: np.dtype[Any]
     shape: tuple[int, ...]
+    whole: tuple[int, ...]
+
+    def unpacked(self) -> npt.NDArray[Any]:
+        """Return the array, with zeros outside the parts. The system gives no memory to pages that stay unused."""
+        if len(self.parts) == 1 and self.parts[0][1].shape == self.shape:
+            return np.broadcast_to(self.parts[0][1], self.whole)
+        array = np.zeros(self.shape, self.dtype)
+        for place, part in self.parts:
+            array[place] = part
+        return np.broadcast_to(array, self.whole)
+
+
+def needed_at(array: npt.NDArray[Any], places: list[Place]) -> npt.NDArray[Any]:
+    """Return a view of an array that `reduce_compactly` pickles with these places only. Others become 0."""
+    view = array.view(_Needed)
+    view.places = places
+    return view
 
 
 def reduce_compactly(value: Any) -> tuple[Any, ...]:
-    """Implement `__reduce__` for a dataclass: arrays are pickled without their broadcast axes, and get them back."""
+    """Implement `__reduce__` for a dataclass. NumPy would write broadcast axes in full, such as T x S for S keys."""
     return _restored, (type(value), {field.name: _packed(getattr(value, field.name)) for field in fields(value)})
 
 
 def _packed(x: Any) -> Any:
-    if not isinstance(x, np.ndarray) or not any(n > 1 and not step for n, step in zip(x.shape, x.strides, strict=True)):
+    if not isinstance(x, np.ndarray):
         return x
-    return _Broadcast(x[tuple(slice(None if step else 1) for step in x.strides)], x.shape)
+    places = x.places if isinstance(x, _Needed) else None
+    numbers = x.view(np.ndarray)[(*(slice(None if step else 1) for step in x.strides), ...)]
+    if places is None and numbers.shape == x.shape:
+        return numbers
+    places = [(slice(None),) * x.ndim] if places is None else places
+    places = [tuple(at if n > 1 else slice(None) for at, n in zip(p, numbers.shape, strict=True)) for p in places]
+    return _Packed([(place, numbers[place]) for place in places], x.dtype, numbers.shape, x.shape)
 
 
 def _restored(cls: type, values: dict[str, Any]) -> Any:
     value: Any = object.__new__(cls)
     for name, x in values.items():
-        object.__setattr__(value, name, np.broadcast_to(*x) if isinstance(x, _Broadcast) else x)
+        object.__setattr__(value, name, x.unpacked() if isinstance(x, _Packed) else x)
     return value

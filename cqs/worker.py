@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from copy import copy
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -14,6 +13,7 @@ from cqs.errors import OptionError, ShapeError, TileError
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Direct, Feed
 from cqs.kernels import KERNELS, Attend
+from cqs.narrowing import narrowed, refuse_other_tasks
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Grain, Plan, Task, Tile
@@ -71,6 +71,8 @@ class Worker:
         Function that is called with every `cqs.events.Event`, from any thread.
     records : bool
         Whether to return events with the result instead of emitting them, for use in another process.
+    only : Task, optional
+        The task whose inputs it has, if it does not have all; see `for_task`.
     """
 
     problem: AttentionProblem
@@ -80,6 +82,7 @@ class Worker:
     grain: Grain = Grain()  # noqa: RUF009  # frozen
     emit: Emit = None
     records: bool = False
+    only: Task | None = None
     _signature: str = field(init=False, repr=False)  # long masks take too long to describe for each task
 
     def __post_init__(self) -> None:
@@ -152,9 +155,10 @@ class Worker:
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the queries, keys and values of one task, to be sent to another process.
 
-        Its arrays are views, and a pickle of it has `Plan.held_bytes` of them. This applies to NumPy arrays. Other
-        inputs, sources of your own, masks and biases stay as they are. The new worker also runs the parts that
-        `cqs.divide` makes of the task, and raises an `OptionError` if it is asked for other tokens.
+        Its arrays are views, and a pickle of it has `Plan.held_bytes` of them. Of a mask or bias of T x S numbers, it
+        has those of these queries and keys. This applies to NumPy arrays; other inputs and sources of your own stay as
+        they are. The new worker also runs the parts that `cqs.divide` makes of the task, and raises an `OptionError`
+        if it is asked for other tokens.
 
         Examples
         --------
@@ -166,10 +170,9 @@ class Worker:
         0.19
         """
         self._check_task(task)
-        worker = copy(self)  # `replace` would describe the mask again
         if type(self.source) is InputSource or type(self.source) is ArraySource:  # a subclass may read in other ways
-            object.__setattr__(worker, "source", source_of_task(self.source, task))
-        return worker
+            return narrowed(self, task, source=source_of_task(self.source, task))
+        return narrowed(self, task)
 
     def _check_task(self, task: Task) -> None:
         """Refuse what is not a task, and a task that needs tokens which the problem does not have."""
@@ -180,6 +183,7 @@ class Worker:
         if any(end[0] > sizes[0] or end[1] > sizes[1] for end in ends):
             rule, got = f"be of a plan for {sizes[0]} queries and {sizes[1]} keys", f"one for more, {task}"
             raise OptionError.of("task", rule, got, "take one of the plan whose `problem` this worker has")
+        refuse_other_tasks(self.only, task)
 
     def join(self, task: Task, parts: Sequence[TaskResult]) -> TaskResult:
         """Merge the results of the parts that `cqs.divide` made of a task, given in their order.

@@ -25,7 +25,7 @@ LAYERS = (
     ("sources",),
     ("feeds",),
     ("uploads",),
-    ("computation",),
+    ("computation", "narrowing"),
     ("worker",),
     ("sums", "in_order"),
     ("tiler",),

@@ -3,6 +3,7 @@
 import pickle
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
 from cqs.masks import Blocks, Causal, Documents, SlidingWindow
+from cqs.sources import open_inputs
 
 N = 620
 OF_OBJECTS = 5000  # bytes of a pickled task and worker, without their arrays
@@ -102,6 +104,55 @@ KEYS = np.random.default_rng(0).random((1, N)) < 0.8
 def test_masks_and_biases_are_not_expanded(options: dict[str, Any]) -> None:
     x = inputs()
     assert max(sent_by(cqs.attention, *x, workers=31, **options)) <= x.nbytes * 6 / 31 + 2 * OF_OBJECTS
+
+
+PAIRS = np.random.default_rng(0).random((2, 4, N, N)) < 0.9
+OF_PAIRS: dict[str, dict[str, Any]] = {
+    "mask": {"mask": PAIRS[0, 0]},
+    "heads of a mask": {"mask": np.tril(PAIRS)},
+    "combined": {"mask": ~(Causal() & PAIRS[:, :1]) | SlidingWindow(3)},
+    "bias": {"bias": PAIRS[0].astype(np.float32)},
+    "transposed bias": {"bias": PAIRS[0, 0].astype(np.float16).T, "is_causal": True},
+    "broadcast bias": {"bias": np.broadcast_to(PAIRS[:, :1].astype(np.float32), PAIRS.shape)},
+}
+
+
+@pytest.mark.parametrize("kernel", ON_NUMPY)
+@pytest.mark.parametrize("name", OF_PAIRS)
+def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) -> None:
+    x, n_bytes = inputs(), {"heads of a mask": 8, "combined": 2, "bias": 16, "broadcast bias": 8}.get(name, 2) * N**2
+    sizes = sent_by(cqs.attention, *x, workers=31, kernel=kernel, **OF_PAIRS[name])
+    assert max(sizes) <= x.nbytes * 6 / 31 + n_bytes * (6 / 31) ** 2 + 2 * OF_OBJECTS
+
+
+@pytest.mark.parametrize("name", OF_PAIRS)
+def test_gradients_and_maps_get_their_parts_too(name: str) -> None:
+    (q, k, v), options = inputs(), OF_PAIRS[name]
+    out, lse = cqs.attention(q, k, v, **options, return_lse=True)
+    sizes = sent_by(cqs.attention_backward, out, q, k, v, out, lse, workers=13, **options)
+    sizes += sent_by(cqs.attention_map, q, k, lse, rows=9, columns=9, workers=13, **options)
+    assert max(sizes) <= (5 * q.nbytes + lse.nbytes) * 4 / 13 + 16 * N**2 * 0.1 + 2 * OF_OBJECTS
+
+
+@pytest.mark.parametrize("lead", [(2, 4), (4,), (2, 1), ()], ids=str)
+def test_a_task_of_some_heads_is_sent_with_their_bias(lead: tuple[int, ...], tmp_path: Path) -> None:
+    x, executor = inputs(), Pickling()
+    np.save(tmp_path / "bias.npy", np.random.default_rng(0).random((*lead, N, N), np.float32))
+    bias = np.load(tmp_path / "bias.npy", mmap_mode="r")
+    out = cqs.attention(*x, bias=bias, workers=1, memory="3 MiB", engine=executor)
+    cqs.testing.assert_exact(out, *x, bias=bias)
+    n_heads = 8 // len(executor.sizes)  # of a task, in one batch entry
+    assert n_heads < 4
+    assert max(executor.sizes) <= n_heads * x.nbytes / 8 + (n_heads if 4 in lead else 1) * 4 * N**2 + OF_OBJECTS
+
+
+def test_a_worker_with_a_part_of_a_mask_refuses_other_tasks_even_if_it_reads_files(tmp_path: Path) -> None:
+    np.save(path := tmp_path / "x.npy", inputs()[0])
+    plan = cqs.plan(path, path, path, workers=7, mask=PAIRS)
+    with closing(open_inputs(path, path, path)) as source:
+        worker = pickle.loads(pickle.dumps(cqs.Worker.of(plan, source).for_task(plan.task(0))))
+    with pytest.raises(OptionError, match="`task` must be the one that `for_task` has made this worker for"):
+        worker.run(plan.task(1))
 
 
 def test_keys_that_batch_entries_and_heads_share_are_sent_once() -> None:

@@ -1,11 +1,12 @@
 """Inputs of the backward pass: the inputs of attention, its output, and the gradient of the output."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cqs.backend.arrays import dtype_of, namespace_of, row_dots
 from cqs.backward.kernel import QueryRows
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.kernels import KeyChunk
+from cqs.masks import NoMask
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock, Task
 from cqs.sources import Input, InputSource
@@ -91,4 +92,5 @@ class GradientSource:
         """Return a source with only what a task reads."""
         out, dout, lse = (rows_of_task(x, task) for x in (self.out, self.dout, self.lse))
         dlse, rest = (None if x is None else rows_of_task(x, task) for x in (self.dlse, self.rest))
-        return GradientSource(self.problem, source_of_task(self.inputs, task), out, dout, lse, dlse, rest)
+        problem = replace(self.problem, mask=NoMask())  # which is not read here, and may be large
+        return GradientSource(problem, source_of_task(self.inputs, task), out, dout, lse, dlse, rest)

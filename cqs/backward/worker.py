@@ -1,7 +1,7 @@
 """The worker of the backward pass: it computes the contribution of a task's pairs to the gradients."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Self
 
@@ -14,6 +14,7 @@ from cqs.backward.source import GradientSource
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernels import KeyChunk, Region
+from cqs.narrowing import narrowed, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Task
 from cqs.scores import Scores
@@ -75,6 +76,8 @@ class GradientWorker:
         Whether events are returned with the result, for example from another process.
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
+    only : Task, optional
+        The task whose inputs it has, if it does not have all; see `for_task`.
     """
 
     problem: AttentionProblem
@@ -85,6 +88,7 @@ class GradientWorker:
     emit: Emit = None
     records: bool = False
     bias: BiasShape | None = None
+    only: Task | None = None
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
         """Compute the contribution of the tiles that the task owns.
@@ -103,6 +107,7 @@ class GradientWorker:
         GradientResult
             Bitwise identical for the same task. It takes about 2.5 times the operations of attention.
         """
+        refuse_other_tasks(self.only, task)
         with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
             keys = {group: self.source.keys(group, task.heads) for group in task.key_groups}
             sums = {group: KeyChunk(*(self._zeros(x.shape, x) for x in chunk)) for group, chunk in keys.items()}
@@ -122,7 +127,7 @@ class GradientWorker:
 
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
-        return replace(self, source=self.source.for_task(task))
+        return narrowed(self, task, source=self.source.for_task(task))
 
     def _bundle(
         self,

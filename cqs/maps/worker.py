@@ -1,7 +1,7 @@
 """The worker of a map: it sums the weights of a task's tiles over the bins of their tokens."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import prod
 from typing import Self
 
@@ -14,6 +14,7 @@ from cqs.feeds import Feed
 from cqs.kernels import Region
 from cqs.maps.bins import Bins, distinct
 from cqs.maps.kernel import Sums, sum_weights
+from cqs.narrowing import narrowed, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
 from cqs.schedule.task import even_cuts, head_in_problem
@@ -70,6 +71,8 @@ class MapWorker:
         See `cqs.Worker`.
     rest : Input, `(*B, H, T, 1)`, optional
         Rounding errors of the log-sum-exps, if they matter.
+    only : Task, optional
+        The task whose inputs it has, if it does not have all; see `for_task`.
     """
 
     problem: AttentionProblem
@@ -82,6 +85,7 @@ class MapWorker:
     emit: Emit = None
     records: bool = False
     rest: Input | None = None
+    only: Task | None = None
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> MapResult:
         """Sum the weights of the tiles that the task owns.
@@ -100,6 +104,7 @@ class MapWorker:
         MapResult
             Bitwise identical for the same task.
         """
+        refuse_other_tasks(self.only, task)
         with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
             bins = self.bins[0].numbers(_tokens(task.query_groups)), self.bins[1].numbers(_tokens(task.key_groups))
             rows, columns = (distinct(numbers)[0] for numbers in bins)
@@ -115,7 +120,7 @@ class MapWorker:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
         q, lse = (rows_of_task(x, task) for x in (self.q, self.lse))
         rest = None if self.rest is None else rows_of_task(self.rest, task)
-        return replace(self, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
+        return narrowed(self, task, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
 
     def _bundle(
         self,

@@ -7,7 +7,6 @@ from operator import attrgetter
 
 import numpy as np
 
-from cqs.errors import OptionError
 from cqs.masks.runs import merged
 from cqs.schedule import Group, Task
 from cqs.sources.arrays import ArrayInput
@@ -42,12 +41,9 @@ class Excerpt:
     read_bytes: int = 0
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> Array:
-        """Return a view of some tokens. Raise an `OptionError` if they are not here."""
+        """Return a view of some tokens, which must be here."""
         n = bisect_right(self.runs, start, key=attrgetter("start")) - 1
-        if lead != self.lead or n < 0 or stop > self.runs[n].stop:
-            rule = "be the one that `for_task` has made this worker for"
-            got = f"one with other heads, or with the tokens {start}..{stop - 1}"
-            raise OptionError.of("task", rule, got, "call `for_task` of the first worker for each task")
+        assert lead == self.lead and n >= 0 and stop <= self.runs[n].stop, "workers refuse other tasks"  # noqa: PT018
         return self.parts[n].read(None, start - self.runs[n].start, stop - self.runs[n].start)
 
     def close(self) -> None:

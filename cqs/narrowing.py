@@ -1,0 +1,86 @@
+"""Narrowing a worker to one task, so that of a mask or bias of T x S numbers only the task's share is pickled."""
+
+from collections.abc import Iterable
+from copy import copy
+from dataclasses import replace
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+
+from cqs.errors import OptionError
+from cqs.masks import And, Dense, Mask, Not, Or
+from cqs.masks.runs import in_both, merged
+from cqs.pickling import needed_at
+from cqs.problem import AttentionProblem
+from cqs.schedule import Group, HeadBlock, Task
+from cqs.scores import Scores
+
+__all__ = ["narrowed", "refuse_other_tasks"]
+
+
+class _Worker(Protocol):
+    @property
+    def problem(self) -> AttentionProblem:
+        """The problem, which has the mask."""
+
+    @property
+    def scores(self) -> Scores | None:
+        """The changes of scores, which have the bias."""
+
+
+V = TypeVar("V")
+W = TypeVar("W", bound=_Worker)
+
+
+def narrowed(worker: W, task: Task, **inputs: Any) -> W:
+    """Return a copy of a worker whose field `only` is the task, and which has other `inputs`, by field names."""
+    problem, scores = worker.problem, worker.scores
+    if any(map(_is_of_pairs, problem.mask.arrays)):
+        problem = _changed(problem, mask=_of_mask(problem.mask, task))
+    if scores is not None and _is_of_pairs(scores.bias):
+        scores = replace(scores, bias=_of_array(scores.bias, task, task.heads))
+    return _changed(worker, problem=problem, scores=scores, only=task, **inputs)
+
+
+def refuse_other_tasks(only: Task | None, task: Task) -> None:
+    """Raise an `OptionError` if a worker that is narrowed to one task gets another, which is not a part of it."""
+    if only is None or task is only:
+        return
+    axes = (only.query_groups, task.query_groups), (only.key_groups, task.key_groups)
+    if task.heads != only.heads or any(in_both(_runs(held), _runs(asked)) != _runs(asked) for held, asked in axes):
+        rule, remedy = "be the one that `for_task` has made this worker for", "call `for_task` of the first worker"
+        raise OptionError.of("task", rule, "one with other heads or tokens", f"{remedy} for each task")
+
+
+def _is_of_pairs(x: object) -> bool:
+    """Whether this is a NumPy array with a number of its own for each query and key."""
+    return isinstance(x, np.ndarray) and x.ndim >= 2 and min(x.shape[-2:]) > 1 and all(x.strides[-2:])
+
+
+def _of_mask(mask: Mask, task: Task) -> Mask:
+    if isinstance(mask, And | Or):
+        return type(mask)(_of_mask(mask.left, task), _of_mask(mask.right, task))
+    if isinstance(mask, Not):
+        return Not(_of_mask(mask.mask, task))
+    if type(mask) is Dense and _is_of_pairs(mask.array):
+        return Dense(_of_array(mask.array, task, None))  # kernels classify rectangles for all heads together
+    return mask
+
+
+def _of_array(array: Any, task: Task, heads: HeadBlock | None) -> Any:
+    index = () if heads is None else tuple(i if isinstance(i, slice) else slice(i, i + 1) for i in heads.of_queries)
+    lead = ((slice(None),) * array.ndim + index)[len(index) + 2 :]  # as they broadcast
+    rows, columns = ([slice(x.start, x.stop) for x in _runs(of)] for of in (task.query_groups, task.key_groups))
+    return needed_at(array, [(*lead, row, column) for row in rows for column in columns])
+
+
+def _runs(groups: Iterable[Group]) -> tuple[range, ...]:
+    return merged([group.tokens for group in groups])
+
+
+def _changed(value: V, **changes: Any) -> V:
+    """Do what `dataclasses.replace` does, without checking and describing the mask again, which may take long."""
+    value = copy(value)
+    for name, x in changes.items():
+        object.__setattr__(value, name, x)
+    return value
