@@ -10,6 +10,7 @@ output.
 """
 
 import concurrent.futures.thread  # noqa: F401  # which must be imported before the main thread ends
+import os
 from importlib import import_module
 from threading import RLock
 from typing import TYPE_CHECKING
@@ -112,14 +113,16 @@ _FROM = {
     "worker": ("TaskResult", "Worker"),
 }
 _WHERE = {name: module for module, names in _FROM.items() for name in names}
-_IMPORTING = RLock()  # threads that import a package and one of its modules at the same time can deadlock
+_importing = RLock()  # threads that import a package and one of its modules at the same time can deadlock
+if hasattr(os, "register_at_fork"):  # a forked child does not have the thread that holds it
+    os.register_at_fork(after_in_child=lambda: globals().update(_importing=RLock()))
 
 if not TYPE_CHECKING:  # otherwise type checkers would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module 'cqs' has no attribute {name!r}", name=name, obj=import_module("cqs"))
-        with _IMPORTING:
+        with _importing:
             module = import_module(f"cqs.{_WHERE.get(name, name)}")
         attribute = globals()[name] = getattr(module, name) if name in _WHERE else module
         return attribute

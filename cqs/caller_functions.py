@@ -6,7 +6,6 @@ import sys
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from importlib import import_module
 from types import FunctionType
 from typing import Any
@@ -15,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import CQSError, OptionError
+from cqs.inverted_truths import inverts_truths
 from cqs.types import Booleans, Integers
 
 __all__ = [
@@ -34,7 +34,7 @@ __all__ = [
 Answers = Callable[[int, int, int, Any, Any], npt.NDArray[Any]]
 
 _PAIRS = 3  # level at which a function is asked about one pair at a time, see `answer`
-_ALONE, _SUSPECTS = 24, 6  # pairs that are compared with the same pairs among others: always, and if in doubt
+_ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others: scattered ones, and suspects
 _MOST_TRIED = 64
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
 
@@ -219,37 +219,59 @@ def _check(
     if (identity, sizes, level) in _TRIED:
         return
     (n_entries, n_heads), (queries, keys) = sizes[:2], map(some_tokens, sizes[2:])
-    if level < 2:  # otherwise `b` and `h` are tensors
-        _check_numbers(name, partial(answers, level))
-    for b, h in sorted({(0, 0), (n_entries - 1, n_heads - 1)}):
-        together = answers(level, b, h, queries[:, None], keys)
-        pairs = _some_pairs(queries, keys)
-        if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so it proves nothing
-            with suppress(Exception), _no_warnings():
-                differs = _differ(answers(_PAIRS, b, h, queries[:, None], keys), together, together)
-                pairs += map(tuple, np.argwhere(differs)[:_SUSPECTS].tolist())
-        i, j = np.array(list(dict.fromkeys(pairs))).T
-        alone = [answers(level, b, h, x[None, None], y[None])[0, 0] for x, y in zip(queries[i], keys[j], strict=True)]
-        differs = _differ(np.array(alone), together[i, j], together)
-        if differs.sum() > 1:  # one may differ by rounding, at a threshold
-            rule, pair = "answer for each pair of query and key alone", (queries[i][differs][0], keys[j][differs][0])
-            got = "a function whose answer for query {} and key {} depends on other pairs".format(*pair)
-            remedy = "it is called with blocks: reduce over axes of your own, as in `.sum(-1)`, and use `isin` for `in`"
-            raise OptionError.of(name, rule, got, remedy)
+    first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
+    if level < 2 and inverts_truths(lambda zero: answers(level, zero, zero, *first)):  # later, `b` and `h` are tensors
+        rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
+        raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
+    pair = _dependent_pair(answers, level, (0, 0), queries, keys, has_vmap)
+    if pair is None and n_entries * n_heads > 1:
+        with suppress(Exception):  # a shorter text may have no answers for pairs that its mask hides
+            pair = _dependent_pair(answers, level, (n_entries - 1, n_heads - 1), queries, keys, has_vmap)
+    if pair is not None:
+        rule = "answer for each pair of query and key alone"
+        got = f"a function whose answer for query {pair[0]} and key {pair[1]} depends on other pairs"
+        remedy = "it is called with blocks: reduce over axes of your own, as in `.sum(-1)`, and use `isin` for `in`"
+        raise OptionError.of(name, rule, got, remedy)
     if identity:
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
         _TRIED.add((identity, sizes, level))
 
 
-def _some_pairs(queries: Integers, keys: Integers) -> list[tuple[int, int]]:
-    """Return places in queries and keys: a third each with the key before the query, after it, and next to it."""
-    pairs = []
-    for n in range(_ALONE):
-        i, j = (7 * n, 3 * n) if n % 3 == 1 else (3 * n, 7 * n)
-        i %= len(queries)
-        pairs.append((i, (j if n % 3 else int(np.searchsorted(keys, queries[i])) - n % 2) % len(keys)))
-    return pairs
+def _dependent_pair(
+    answers: Answers, level: int, head: tuple[int, int], queries: Integers, keys: Integers, has_vmap: bool
+) -> tuple[int, int] | None:
+    """Return a query and a key about which a function answers otherwise alone than in a block, if any are found."""
+    together = answers(level, *head, queries[:, None], keys)
+    if level == _PAIRS:
+        return None
+    samples = _samples(queries, keys)
+    if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so they are only suspects
+        with suppress(Exception), _no_warnings():
+            suspects = np.argwhere(_differ(answers(_PAIRS, *head, queries[:, None], keys), together, together))
+            spread = suspects[:: max(len(suspects) // _FEW, 1)][:_FEW]
+            samples = [(spread, 2), *samples] if len(suspects) else []
+    for places, least in samples:
+        i, j = places.T
+        alone = [answers(level, *head, x[None, None], y[None])[0, 0] for x, y in zip(queries[i], keys[j], strict=True)]
+        differs = _differ(np.array(alone), together[i, j], together)
+        if differs.sum() >= least:
+            return int(queries[i][differs][0]), int(keys[j][differs][0])
+    return None
+
+
+def _samples(queries: Integers, keys: Integers) -> list[tuple[Integers, int]]:
+    """Return samples of places in queries and keys, `(n, 2)`, each with the number of them that must differ to count.
+
+    One may differ by rounding, at a threshold. On the diagonal, which most sparse masks show, many may be at one.
+    """
+    numbers = np.arange(_ALONE)
+    late, early = 7 * numbers, 3 * numbers
+    is_late = numbers % 4 < 2  # of half of them, the key is before the query, which matters if the function is causal
+    scattered = np.where(is_late, late, early) % len(queries), np.where(is_late, early, late) % len(keys)
+    _, *diagonal = np.intersect1d(queries, keys, return_indices=True)
+    some = np.stack(diagonal, axis=1)[: 2 * _FEW]
+    return [(np.stack(scattered, axis=1), 2), (some, max(len(some), 2))]
 
 
 def _differ(found: npt.NDArray[Any], expected: npt.NDArray[Any], block: npt.NDArray[Any]) -> Booleans:
@@ -260,58 +282,6 @@ def _differ(found: npt.NDArray[Any], expected: npt.NDArray[Any], block: npt.NDAr
         is_near = np.abs(np.subtract(found, expected, dtype=np.float64)) <= 0.01 * np.minimum(spread, 10 + size)
     is_close: Booleans = np.isclose(found, expected, rtol=1e-3, atol=1e-6, equal_nan=True)
     return ~np.asarray(is_close | (is_near & np.isfinite(size)), np.bool_)
-
-
-def _check_numbers(name: str, answers: Callable[..., Any]) -> None:
-    """Refuse a function that applies `~` to comparisons of `b` or `h`, as in `~(h == 0)`. Python answers -1 or -2.
-
-    Other errors are raised when the function is used.
-    """
-    try:
-        answers(_Number(0), _Number(0), np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
-    except _InvertedError:
-        rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
-        got, remedy = "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`"
-        raise OptionError.of(name, rule, got, remedy) from None
-    except Exception:
-        return
-
-
-class _InvertedError(Exception):
-    """`~` was used on what a comparison of whole numbers returned."""
-
-
-class _Number(int):
-    """A whole number, whose comparisons notice `~`."""
-
-
-class _Truth(_Number):
-    """What a comparison returned."""
-
-    def __invert__(self) -> Any:
-        raise _InvertedError
-
-
-class _Fraction(float):
-    """A quotient of whole numbers, whose comparisons notice `~`."""
-
-
-def _noticing(operate: Callable[..., Any]) -> Callable[..., Any]:
-    kinds: dict[type, Callable[[Any], Any]] = {bool: _Truth, int: _Number, float: _Fraction}
-
-    def method(*numbers: Any) -> Any:
-        result = operate(*numbers)
-        return kinds[type(result)](result) if type(result) in kinds else result
-
-    return method
-
-
-_BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift")
-_OPERATORS = (*_BINARY, *(f"r{name}" for name in _BINARY), "neg", "abs", "eq", "ne", "lt", "le", "gt", "ge")
-for _kind, _plain in ((_Number, int), (_Fraction, float)):
-    for _name in _OPERATORS:
-        if hasattr(_plain, f"__{_name}__"):
-            setattr(_kind, f"__{_name}__", _noticing(getattr(_plain, f"__{_name}__")))
 
 
 def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:

@@ -75,6 +75,8 @@ class BackendError(CQSError, RuntimeError):
 class BudgetError(CQSError, ValueError):
     """The problem cannot be computed within the given memory limit."""
 
+    least_bytes: int | None = None  # the smallest limit that works, if `cqs.attention` has searched for it
+
 
 class SourceError(CQSError, OSError):
     """A file or array with queries, keys or values is damaged, or changed while it was read."""

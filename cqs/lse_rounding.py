@@ -5,7 +5,7 @@ that are recomputed from that number are 1 instead of 1/n. Kernels know the roun
 but `cqs.attention` does not return it. So such rows are computed again.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from math import prod
 from typing import Any
@@ -35,8 +35,16 @@ def is_coarse(lse: Array) -> bool:
     xp = namespace_of(lse=lse)
     if is_cupy(xp) or getattr(lse, "is_cuda", False):
         return False
-    cuts = even_cuts(lse.shape[-1], max(_AT_ONCE // max(prod(lse.shape[:-1]), 1), 1))
-    return any(bool(xp.any(coarse_rows(lse[..., cut.start : cut.stop]))) for cut in cuts)
+    return any(bool(xp.any(coarse_rows(part))) for part in _parts(lse))
+
+
+def _parts(x: Array) -> Iterator[Array]:
+    """Yield views of an array that are small enough to be looked at together."""
+    size = prod(x.shape[1:])
+    if size > _AT_ONCE:
+        yield from (part for i in range(x.shape[0]) for part in _parts(x[i, ...]))
+    else:
+        yield from (x[cut.start : cut.stop, ...] for cut in even_cuts(x.shape[0], _AT_ONCE // max(size, 1)))
 
 
 def rounding_errors(

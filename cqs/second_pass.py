@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import product
 from operator import itemgetter
@@ -29,7 +30,7 @@ from cqs.schedule.traffic import estimated_reads
 from cqs.sources import Input, InputSource, cached_bytes
 from cqs.units import format_bytes, parse_bytes, plural
 
-__all__ = ["SLOWDOWNS", "PassCandidate", "fastest_within"]
+__all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within"]
 
 SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
@@ -157,6 +158,19 @@ def fastest_within(
     least_bytes, least = min(((c.projected_bytes(), c) for way in ways for c in family(*way)), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy)
+
+
+@contextmanager
+def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator[int | None]:
+    """Yield what a budget leaves for a call of attention before the pass. Its error is about the whole budget."""
+    n_bytes = None if memory is None else parse_bytes("memory", memory)
+    try:
+        yield None if n_bytes is None else n_bytes - held
+    except BudgetError as error:
+        if n_bytes is None or error.least_bytes is None:
+            raise
+        rule = f"be at least {format_bytes_up(error.least_bytes + held)} {purpose}"
+        raise BudgetError.of("memory", rule, format_bytes(n_bytes), "raise it") from None
 
 
 def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:

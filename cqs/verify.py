@@ -218,6 +218,8 @@ def _checked_lse(lse: Any, problem: AttentionProblem) -> Floats | None:
         raise OptionError.of("lse", "be an array", "a path", "give `np.load(path, mmap_mode='r')`")
     array, remedy = as_numpy("lse", lse), "give what `return_lse=True` returned"
     if array.shape != problem.lse_shape:
+        if array.ndim > 1 and array.swapaxes(-1, -2).shape == problem.lse_shape:
+            remedy = "swap its last axes, or those of heads and tokens in the other arrays if tokens come first there"
         raise ShapeError.of("lse", f"have the shape {problem.lse_shape}", array.shape, remedy)
     if dtype_name(array) not in ("float32", "float64"):
         raise DTypeError.of("lse", "be of type float32 or float64", dtype_name(array), remedy)

@@ -182,3 +182,17 @@ def test_threads_that_try_functions_leave_the_filters_of_warnings_as_they_were()
         has_ended.set()
         second.result()
     assert warnings.filters == before
+
+
+def test_a_function_need_not_answer_for_keys_that_a_shorter_text_does_not_have() -> None:
+    x, biases = np.stack([X, X]), [np.linspace(0, 1, n, dtype=np.float32) for n in (T, 40)]
+    mask, padded = cqs.masks.KeyLengths([T, 40]), np.stack([np.resize(bias, T) for bias in biases])[:, None, None]
+    found = cqs.attention(x, x, x, mask=mask, score_mod=lambda s, b, h, q, k: s + biases[b][k])
+    cqs.testing.assert_exact(found, x, x, x, mask=mask, bias=padded)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_ties_on_the_diagonal_are_not_taken_for_dependence(seed: int) -> None:
+    y = np.random.default_rng(seed).standard_normal((T, 64), np.float32)
+    y /= np.linalg.norm(y, axis=1, keepdims=True)
+    cqs.plan(X, X, X, mask=Predicate(lambda b, h, q, k: y[q[:, 0]] @ y[k].T >= 1))

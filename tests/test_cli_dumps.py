@@ -51,6 +51,7 @@ def test_tokens_may_come_before_heads(cli: Run, tmp_path: Path, files: str) -> N
         np.save(tmp_path / name, x)
     assert cli(f"verify {files} --causal --tokens-first")[0] == 0
     assert cli(f"verify {files} --tokens-first")[0] == 1
+    assert_refused(cli(f"verify {files} --causal"), "if tokens come first")
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import cqs
-from cqs.errors import BackendError, OptionError
+from cqs.errors import BackendError, BudgetError, OptionError
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers", minversion="5.4")
@@ -39,6 +39,14 @@ def test_maps_sum_the_weights_of_every_layer(model) -> None:
         sums = torch.stack([weights[..., :1].sum(-1), weights[..., 1:11].sum(-1), weights[..., 11:].sum(-1)], -1)
         torch.testing.assert_close(found, sums.reshape(2, 4, 4, 5, 3).mean(-2), rtol=0, atol=1e-5)
         assert not found.requires_grad
+
+
+def test_maps_have_a_budget_of_their_own(model) -> None:
+    with cqs.huggingface.attention_maps(model, memory="4 MiB") as maps:
+        model(TOKENS)
+    assert len(maps) == 2
+    with pytest.raises(BudgetError, match="fewer `rows`"), cqs.huggingface.attention_maps(model, memory="1 MiB"):
+        model(TOKENS)
 
 
 def test_a_part_of_a_model_gives_its_own_maps(model) -> None:

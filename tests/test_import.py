@@ -99,3 +99,19 @@ def test_threads_may_ask_for_different_names_at_the_same_time() -> None:
     code = "import cqs, numpy, concurrent.futures as f; pool = f.ThreadPoolExecutor(4); "
     code += "names = 'attention', 'attention_backward', 'Worker', 'masks'; "
     assert run(code + "print(len(list(pool.map(lambda name: getattr(cqs, name), names))))") == "4\n"
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_child_that_is_forked_while_a_thread_imports_can_import() -> None:
+    code = """
+import cqs, os, signal, threading
+thread = threading.Thread(target=cqs._importing.acquire)
+thread.start(), thread.join()
+if os.fork() == 0:
+    signal.alarm(60)
+    other = threading.Thread(target=lambda: cqs.errors)
+    other.start(), other.join()
+    os._exit(0 if cqs.masks else 1)
+print(os.wait()[1])
+"""
+    assert run(code) == "0\n"

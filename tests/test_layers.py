@@ -12,7 +12,8 @@ ROOT = Path(cqs.__file__).parent
 
 # Lowest layer first. A name stands for a module of `cqs`, or for a package with all its modules.
 LAYERS = (
-    ("errors", "checks", "caller_functions", "vmapped", "units", "types", "machine", "caching", "events", "pickling"),
+    ("errors", "checks", "units", "types", "machine", "caching", "events", "pickling"),
+    ("caller_functions", "vmapped", "inverted_truths"),
     ("quorum",),
     ("textbook",),
     ("masks", "problem"),

@@ -125,3 +125,20 @@ def test_a_map_of_files_that_the_machine_cannot_hold_asks_for_a_budget(tmp_path,
     with pytest.raises(BudgetError, match=r"`memory` must be given.*write `memory='10.0 MiB'`"):
         cqs.attention_map(*files, lse, workers=1)
     assert cqs.attention_map(*files, lse, memory="10.0 MiB").sum() == pytest.approx(1, rel=1e-4)
+
+
+@pytest.mark.parametrize(("width", "bias"), [(4096, 0), (4, -1e9)], ids=["wide heads", "huge lse"])
+def test_following_the_errors_leads_to_a_budget_that_works(width: int, bias: float) -> None:
+    q, k = np.zeros((8, 8192 // width, width), np.float32), np.zeros((8, 10, width), np.float32)
+    budgets = [1]
+    for _ in range(4):
+        try:
+            cqs.attention_map(q, k, rows=1, bias=np.full((1, 1), bias, np.float32), memory=budgets[-1])
+            break
+        except BudgetError as error:
+            message = str(error)
+            budgets.append(cqs.units.parse_bytes("memory", least_named(error)))
+        assert f"got {cqs.units.format_bytes(budgets[-2])}" in message
+    else:
+        pytest.fail(f"none of {budgets} is enough")
+    assert budgets == sorted(budgets)

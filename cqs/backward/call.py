@@ -36,10 +36,9 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.score_mod_gradients import check_differentiable
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
-from cqs.second_pass import fastest_within
+from cqs.second_pass import budget_beside, fastest_within
 from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
 from cqs.types import Array, InputLike, Namespace
-from cqs.units import parse_bytes
 
 __all__ = ["attention_backward"]
 
@@ -236,11 +235,11 @@ def attention_backward(
         plan = _plan(problem, scheduler, read, shape, has_rest)
         rest = None
         if has_rest:
-            rest = rounding_errors(
-                problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
-                score_mod=None if scores is None else scores.score_mod,
-                memory=None if memory is None else parse_bytes("memory", memory) - BYTES_PER_ROW * prod(lse.shape),
-            )  # fmt: skip
+            with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
+                rest = rounding_errors(
+                    problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
+                    score_mod=None if scores is None else scores.score_mod, memory=left,
+                )  # fmt: skip
         of_rows = {"lse": lse, "dlse": dlse, "rest": rest}
         rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
         source = GradientSource(problem, inputs, **opened, **rows)

@@ -68,7 +68,7 @@ def read_archive(path: str, needed: Sequence[str], optional: Sequence[str] = ())
     _refuse_pickles(path)
     names, arrays = (read_safetensors if is_safetensors(path) else _read_npz)(path, [*needed, *optional])
     if not set(needed) <= set(arrays):
-        remedy = f"give them these names, as in `np.savez(path, {', '.join(f'{x}={x}' for x in needed)})`"
+        remedy = "give them these names, as in `np.savez(path, q=q, k=k, v=v)`"
         raise OptionError.of(path, f"hold the arrays {_listed(needed)}", shortened(", ".join(names)) or "none", remedy)
     return arrays
 

@@ -17,6 +17,7 @@ from cqs.errors import OptionError
 from cqs.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
+from cqs.sources import NOWHERE
 from cqs.units import format_seconds
 from cqs.verify import Verification, verify_rows
 
@@ -128,7 +129,7 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     q, k, v = inputs
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
-    target = output if output.endswith((".npy", ".zarr")) else None
+    target = output if output.endswith((".npy", ".zarr")) else NOWHERE  # which is planned like a file
     names: dict[str, Any] = {"workers": args.workers, "memory": args.memory, "strategy": args.strategy, "out": target}
     return cqs.plan(q, k, v, **choice, **names), choice
 

@@ -124,7 +124,8 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}
         out, lse = attend(query, key, value, return_lse=True, **scoring, **options)
-        record_map(module, query, key, lse, **scoring, **options)
+        of_map = {name: x for name, x in options.items() if name != "memory"}  # maps have a budget of their own
+        record_map(module, query, key, lse, **scoring, **of_map)
         return out.transpose(1, 2).contiguous(), None
 
     return attention

@@ -17,7 +17,7 @@ implementations: set[str] = set()  # names by which models select cqs
 
 @contextmanager
 def attention_maps(
-    model: Any, *, rows: int | Iterable[int] = 256, columns: int | Iterable[int] = 256
+    model: Any, *, rows: int | Iterable[int] = 256, columns: int | Iterable[int] = 256, memory: int | str | None = None
 ) -> Iterator[list[tuple[str, Array]]]:
     """Record a map of attention for each layer of a model that runs inside the `with` block.
 
@@ -32,6 +32,8 @@ def attention_maps(
     rows, columns : int or sequence of int
         Bins of queries and of keys, as for `cqs.attention_map`. A sequence of first tokens must fit every call: for
         texts that the model continues token by token, give numbers.
+    memory : int or str, optional
+        Limit for computing one map, as for `cqs.attention_map`.
 
     Yields
     ------
@@ -41,8 +43,8 @@ def attention_maps(
 
     Raises
     ------
-    OptionError
-        If `rows` or `columns` is invalid, when the first layer runs.
+    OptionError, BudgetError
+        If `rows`, `columns` or `memory` is invalid, when the first layer runs.
     BackendError
         If `model` is not a PyTorch module, is set to another implementation of attention, or if none of its layers has
         used cqs inside the block.
@@ -50,7 +52,7 @@ def attention_maps(
     Notes
     -----
     A map takes several times as long as the compiled attention of its layer, since array code computes it. The `memory`
-    of `register` limits each map, too. Maps show weights before dropout, and have no gradients. The weights of padding
+    of `register` does not limit it. Maps show weights before dropout, and have no gradients. The weights of padding
     that sees nothing are 0. Layers of a copy of the model are not recorded. Those that gradient checkpointing runs
     again are recorded again.
 
@@ -72,7 +74,8 @@ def attention_maps(
 
     def record(module: Any, q: Array, k: Array, lse: Array, **options: Any) -> None:
         if module in names:
-            maps.append((names[module], attention_map(q, k, lse, rows=rows, columns=columns, **options)))
+            found = attention_map(q, k, lse, rows=rows, columns=columns, memory=memory, **options)
+            maps.append((names[module], found))
 
     _recorders.append(record)
     try:

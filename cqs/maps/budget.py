@@ -6,7 +6,7 @@ from typing import NamedTuple, Self
 
 from cqs.lse_rounding import BYTES_PER_ROW
 from cqs.maps.bins import Bins
-from cqs.maps.kernel import BINS_AT_ONCE
+from cqs.maps.kernel import BINS_AT_ONCE, most_together
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
@@ -99,6 +99,7 @@ class MapCandidate(PassCandidate):
         remedy = (
             f"raise it, or take fewer `rows` or `columns`: the map and its sums take {format_bytes(self._map_bytes)}"
         )
+        remedy += "; huge log-sum-exps take more, so hide keys by a mask and not by a bias" * self.has_rest
         return remedy + "; an `lse` that you give does not count" * self.computes_lse
 
     @property
@@ -115,7 +116,7 @@ class MapCandidate(PassCandidate):
         a, block_bytes, D = call.itemsize, self.grain.block_bytes, call.width
         rows, columns = blockwise_block(block_bytes)
         rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
-        together = min(block_bytes // 8, call.n_heads * max(call.n_queries, D) * max(call.n_keys, D))
+        together = min(most_together(block_bytes), call.n_heads * max(call.n_queries, D) * max(call.n_keys, D))
         pairs = max(rows * columns, min(together, call.n_heads * call.n_queries * call.n_keys))
         tokens = max((rows + columns) * D, min(2 * together, call.n_heads * (call.n_queries + call.n_keys) * D))
         n_bytes = ((_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 4 * tokens) * a

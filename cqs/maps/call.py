@@ -26,10 +26,9 @@ from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.second_pass import fastest_within
+from cqs.second_pass import budget_beside, fastest_within
 from cqs.sources import ArrayInput, Input, like_of, open_input
 from cqs.types import Array, InputLike
-from cqs.units import parse_bytes
 
 __all__ = ["attention_map"]
 
@@ -84,7 +83,7 @@ def attention_map(
     engine : Engine or Executor, optional
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
-        How the score matrix is cut into tasks.
+        How the score matrix is cut into tasks. "ring" and "tree" take no `memory`.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`.
 
@@ -98,7 +97,8 @@ def attention_map(
     Raises
     ------
     ShapeError, DTypeError, OptionError, BackendError, BudgetError, QuorumError
-        If the arguments are invalid. Nothing has been computed then.
+        If the arguments are invalid. Nothing has been computed then, with one exception: log-sum-exps of 8192 or more,
+        as under a bias of -1e9, need more memory, which is only known when they are.
 
     Notes
     -----
@@ -144,16 +144,19 @@ def attention_map(
         setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
         scheduler = Scheduler(workers, strategy, memory, setting)
         planning = partial(_plan, problem, scheduler, inputs, bins, computes_lse=lse is None)
-        plan, left = planning(has_rest=False)
+        plan, held = planning(has_rest=False)
         options: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits, "engine": runner}
         options["score_mod"] = None if scores is None else scores.score_mod
         if lse is None:
-            cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if memory is None else {"memory": left}
-            lse = cqs.api.attention(q, k, dummy_values(problem, like), return_lse=True, **rule, **options, **cut)[1]
+            with budget_beside(memory, held, "to compute the log-sum-exps") as left:
+                cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if left is None else {"memory": left}
+                lse = cqs.api.attention(q, k, dummy_values(problem, like), return_lse=True, **rule, **options, **cut)[1]
         rest = None
         if is_coarse(lse):
-            plan, left = planning(has_rest=True)
-            rest = ArrayInput(rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)[..., None])
+            plan, held = planning(has_rest=True)
+            with budget_beside(memory, held, "for the huge log-sum-exps") as left:
+                errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)
+            rest = ArrayInput(errors[..., None])
         adder = MapAdder(plan, bins)
         of_rows = ArrayInput(lse[..., None])
         worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event, rest=rest)
@@ -170,8 +173,8 @@ def _plan(
     *,
     computes_lse: bool,
     has_rest: bool,
-) -> tuple[Plan, int | None]:
-    """Return the plan, and the budget of the call of attention before it, for log-sum-exps or their rounding errors."""
+) -> tuple[Plan, int]:
+    """Return the plan, and the bytes that are held while attention computes log-sum-exps or their rounding errors."""
     rows, columns = map(BinSizes.of, bins)
     make = partial(MapCandidate, rows=rows, columns=columns, computes_lse=computes_lse, has_rest=has_rest)
     if scheduler.memory is None:
@@ -179,9 +182,9 @@ def _plan(
         if not plan.setting.executor_workers and any(x.is_staged for x in inputs.values()):
             usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
             check_memory(problem, usual.projected_bytes)
-        return plan, None
+        return plan, 0
     best = fastest_within(make, problem, scheduler, inputs)
-    return best.plan(), parse_bytes("memory", scheduler.memory) - best.bins_bytes - best.lse_bytes * has_rest
+    return best.plan(), best.bins_bytes + best.lse_bytes * has_rest
 
 
 def _check_lse(problem: AttentionProblem, like: Array, lse: Array) -> None:

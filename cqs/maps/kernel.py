@@ -17,11 +17,16 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Integers, Namespace
 
-__all__ = ["BINS_AT_ONCE", "Sums", "sum_weights"]
+__all__ = ["BINS_AT_ONCE", "Sums", "most_together", "sum_weights"]
 
 Sums = npt.NDArray[np.float64]
 
 BINS_AT_ONCE = 32  # summed by one matrix product, which takes as many multiplications for each weight
+
+
+def most_together(block_bytes: int) -> int:
+    """Return the most numbers in the scores, the queries or the keys of several heads that share a call."""
+    return block_bytes // 8
 
 
 def sum_weights(

@@ -13,7 +13,7 @@ from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernels import Region
 from cqs.maps.bins import Bins, distinct
-from cqs.maps.kernel import Sums, sum_weights
+from cqs.maps.kernel import Sums, most_together, sum_weights
 from cqs.narrowing import narrowed, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
@@ -161,11 +161,11 @@ class MapWorker:
 def _calls(shape: tuple[int, ...], width: int, region: Region, block_bytes: int) -> list[tuple[Entries, range]]:
     """Return the entries and heads of `(*B, H)` in each call. Short ones with the same mask and scores share one.
 
-    A call takes 0.3 ms of Python. The scores, queries and keys of heads that share one each fit in a block.
+    A call takes 0.3 ms of Python.
     """
     *batch, H = shape
     numbers = max(region.n_rows, width, 1) * max(region.n_columns, width, 1)
-    n_heads = max(block_bytes // 8 // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
+    n_heads = max(most_together(block_bytes) // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
     entries: list[Entries] = list(np.ndindex(*batch))
     if batch and n_heads >= 2 * H and region.is_shared:
         cuts = even_cuts(batch[-1], n_heads // H)

@@ -344,7 +344,9 @@ def too_small(
         remedies.append(f"open files with a smaller `rdcc_nbytes`: HDF5 keeps {format_bytes(setting.cached_bytes)}")
     if setting.output == "new" and not setting.devices:
         remedies.append("give `out=` an array or a file, which does not count")
-    return BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))
+    error = BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))
+    error.least_bytes = least_bytes
+    return error
 
 
 def _described(way: Projection) -> str:

@@ -1,0 +1,56 @@
+"""Noticing that a function applies `~` to a comparison of whole numbers, as in `~(h == 0)`. Python answers -1 or -2."""
+
+from collections.abc import Callable
+from typing import Any
+
+__all__ = ["inverts_truths"]
+
+
+def inverts_truths(function: Callable[[int], object]) -> bool:
+    """Whether a function of a whole number does so when it is called with 0. Its errors are ignored.
+
+    >>> inverts_truths(lambda h: ~(2 * h < 1)), inverts_truths(lambda h: ~h)
+    (True, False)
+    """
+    try:
+        function(_Number(0))
+    except Exception as error:
+        return isinstance(error, _InvertedError)
+    return False
+
+
+class _InvertedError(Exception):
+    """`~` was used on what a comparison of whole numbers returned."""
+
+
+class _Number(int):
+    """A whole number, whose comparisons notice `~`."""
+
+
+class _Truth(_Number):
+    """What a comparison returned."""
+
+    def __invert__(self) -> Any:
+        raise _InvertedError
+
+
+class _Fraction(float):
+    """A quotient of whole numbers, whose comparisons notice `~`."""
+
+
+def _noticing(operate: Callable[..., Any]) -> Callable[..., Any]:
+    kinds: dict[type, Callable[[Any], Any]] = {bool: _Truth, int: _Number, float: _Fraction}
+
+    def method(*numbers: Any) -> Any:
+        result = operate(*numbers)
+        return kinds[type(result)](result) if type(result) in kinds else result
+
+    return method
+
+
+_BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift")
+_OPERATORS = (*_BINARY, *(f"r{name}" for name in _BINARY), "neg", "abs", "eq", "ne", "lt", "le", "gt", "ge")
+for _kind, _plain in ((_Number, int), (_Fraction, float)):
+    for _name in _OPERATORS:
+        if hasattr(_plain, f"__{_name}__"):
+            setattr(_kind, f"__{_name}__", _noticing(getattr(_plain, f"__{_name}__")))
