@@ -94,6 +94,11 @@ class Worker:
             raise OptionError.of("source", rule, type(self.source).__name__, remedy)
         if isinstance(self.source, InputSource):
             self._check_inputs(self.source)
+        heads, scores = (*self.problem.batch, self.problem.n_heads), self.scores
+        if scores is not None and scores.heads and (scores.heads, scores.n_queries) != (heads, self.problem.n_queries):
+            rule = f"be for {heads} heads of {self.problem.n_queries} queries"
+            got = f"{scores.heads} of {scores.n_queries}"
+            raise ShapeError.of("scores", rule, got, "make them by `Scores.of` for this problem")
         if not callable(self.attend):
             remedy = "give the function of a kernel, as in `KERNELS['reference'].attend`"
             raise OptionError.of("attend", "be a function", type(self.attend).__name__, remedy)

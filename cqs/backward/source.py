@@ -11,6 +11,7 @@ from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock, Task
 from cqs.sources import Input, InputSource
 from cqs.sources.excerpts import rows_of_task, source_of_task
+from cqs.sources.source import read_group
 from cqs.types import Array, Namespace
 
 __all__ = ["GradientSource", "check_dlse", "defined_dlse"]
@@ -69,9 +70,8 @@ class GradientSource:
         and delta, so these are divided by it instead.
         """
         lead = None if heads is None else heads.of_queries
-        q, out, dout, lse = (
-            x.read(lead, group.start, group.stop) for x in (self.inputs.q, self.out, self.dout, self.lse)
-        )
+        inputs = {"q": self.inputs.q, "out": self.out, "dout": self.dout, "lse": self.lse}
+        q, out, dout, lse = (read_group(name, x, lead, group) for name, x in inputs.items())
         xp = namespace_of(dout=dout)
         dtype = dtype_of(xp, self.problem.accumulator_dtype)
         delta = row_dots(dout, out, dtype)

@@ -4,13 +4,14 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from cqs.backend import Device
+from cqs.errors import ShapeError
 from cqs.kernels.region import Region
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Namespace
 
-__all__ = ["Attend", "KeyChunk", "Request"]
+__all__ = ["Attend", "KeyChunk", "Request", "check_chunks"]
 
 
 class Request(NamedTuple):
@@ -39,6 +40,20 @@ class KeyChunk(NamedTuple):
 
     k: Array
     v: Array
+
+
+def check_chunks(q: Array, chunks: Sequence[KeyChunk], region: Region | None) -> None:
+    """Raise a `ShapeError` unless the arguments of a kernel fit together. Those from a `Source` of a user may not."""
+    lead, E = (*q.shape[:-3], chunks[0].k.shape[-3]), chunks[0].v.shape[-1]
+    fits = all(
+        k.dtype == v.dtype == q.dtype and k.shape == (*lead, v.shape[-2], q.shape[-1]) and v.shape == (*k.shape[:-1], E)
+        for k, v in chunks
+    )
+    sizes = q.shape[-2], sum(k.shape[-2] for k, _ in chunks)
+    if not fits or (region is not None and sizes != (region.n_rows, region.n_columns)):
+        got = ", ".join(f"{x.shape} of {x.dtype}" for x in (q, *(x for chunk in chunks for x in chunk)))
+        remedy = "a source must return all tokens of a group, of the problem's dtype"
+        raise ShapeError.of("chunks", "have keys and values that fit the queries and the region", got, remedy)
 
 
 class Attend(Protocol):

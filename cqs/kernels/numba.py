@@ -20,7 +20,7 @@ from cqs import partial
 from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
-from cqs.kernels.contract import KeyChunk, Request
+from cqs.kernels.contract import KeyChunk, Request, check_chunks
 from cqs.kernels.numba_cut import CallCut, cut_of, last_cut_of, worth_remembering
 from cqs.kernels.numba_heads import Index
 from cqs.kernels.numba_modules import compiled, missing
@@ -105,6 +105,8 @@ def _is_computed(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Re
         return False
     dtype = DTYPES[dtype_name(q)].accumulator
     is_native = q.dtype.isnative and all(k.dtype.isnative and v.dtype.isnative for k, v in chunks)
+    if is_native:
+        check_chunks(q, chunks, region)  # the loops read by address
     return is_native and q.shape[-1] > 0 and can_scale(scale, dtype) and compiled("loops", dtype) is not None
 
 

@@ -21,6 +21,7 @@ from cqs.schedule.task import even_cuts, head_in_problem
 from cqs.scores import Scores
 from cqs.sources import Input
 from cqs.sources.excerpts import keys_of_task, rows_of_task
+from cqs.sources.source import read_group
 from cqs.types import Array, Integers
 
 __all__ = ["MapResult", "MapWorker"]
@@ -111,7 +112,7 @@ class MapWorker:
             p, heads = self.problem, task.heads
             sums = np.zeros((*(p.lse_shape[:-1] if heads is None else heads.shape), len(rows), len(columns)))
             lead = None if heads is None else heads.of_keys
-            keys = {group: self.k.read(lead, group.start, group.stop) for group in task.key_groups}
+            keys = {group: read_group("k", self.k, lead, group) for group in task.key_groups}
             for bundle in task.bundles:
                 self._bundle(bundle, heads, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
         return MapResult(task, rows, columns, sums, tuple(events))
@@ -134,8 +135,8 @@ class MapWorker:
         """Add the weights of a bundle's tiles to `sums`, for all heads of a block."""
         p, groups = self.problem, [strip.query for strip in bundle.strips]
         region = Region.of(bundle, p.mask, self.scores)
-        q, lse = _rows(self.q, block, groups), _rows(self.lse, block, groups)
-        rest = None if self.rest is None else _rows(self.rest, block, groups)
+        q, lse = _rows("q", self.q, block, groups), _rows("lse", self.lse, block, groups)
+        rest = None if self.rest is None else _rows("rest", self.rest, block, groups)
         of_tokens = tuple(
             np.searchsorted(numbers, bins.numbers(_tokens(of)))
             for numbers, bins, of in zip(task_bins, self.bins, (groups, bundle.keys), strict=True)
@@ -185,6 +186,6 @@ def _tokens(groups: Sequence[Group]) -> Integers:
     return np.concatenate([np.empty(0, np.int64), *(np.arange(group.start, group.stop) for group in groups)])
 
 
-def _rows(source: Input, heads: HeadBlock | None, groups: Sequence[Group]) -> Array:
-    parts = [source.read(None if heads is None else heads.of_queries, group.start, group.stop) for group in groups]
+def _rows(name: str, source: Input, heads: HeadBlock | None, groups: Sequence[Group]) -> Array:
+    parts = [read_group(name, source, None if heads is None else heads.of_queries, group) for group in groups]
     return parts[0] if len(parts) == 1 else namespace_of(q=parts[0]).concat(parts, axis=-2)

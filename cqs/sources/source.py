@@ -6,14 +6,15 @@ from math import prod
 from typing import Any, Protocol, runtime_checkable
 
 from cqs.backend.arrays import namespace_of
-from cqs.errors import DTypeError, OptionError
+from cqs.errors import DTypeError, OptionError, SourceError
 from cqs.kernels import KeyChunk
-from cqs.problem import DTYPES
+from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import Group, HeadBlock
 from cqs.sources.arrays import ArrayInput
+from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of"]
+__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of", "read_group"]
 
 
 @runtime_checkable
@@ -125,12 +126,12 @@ class InputSource:
 
     def queries(self, group: Group, heads: HeadBlock | None = None) -> Array:
         """Return the group's queries."""
-        return self.q.read(None if heads is None else heads.of_queries, group.start, group.stop)
+        return read_group("q", self.q, None if heads is None else heads.of_queries, group)
 
     def keys(self, group: Group, heads: HeadBlock | None = None) -> KeyChunk:
         """Return the group's keys and values."""
         lead = None if heads is None else heads.of_keys
-        return KeyChunk(self.k.read(lead, group.start, group.stop), self.v.read(lead, group.start, group.stop))
+        return KeyChunk(read_group("k", self.k, lead, group), read_group("v", self.v, lead, group))
 
     @property
     def is_staged(self) -> bool:
@@ -157,6 +158,18 @@ class InputSource:
         """Close all inputs, each of them once."""
         for x in {id(x): x for x in (self.q, self.k, self.v)}.values():
             x.close()
+
+
+def read_group(name: str, x: Input, lead: HeadIndex, group: Group) -> Array:
+    """Read the tokens of a group. Raise a `SourceError` unless they are as promised: compiled loops rely on that."""
+    rows = x.read(lead, group.start, group.stop)
+    if type(x) is ArrayInput:
+        return rows
+    due, got = shape_read(bounds_of(x.shape, lead, group.start, group.stop), lead), tuple(rows.shape)
+    if got != due or dtype_name(rows) != dtype_name(x):
+        rule, remedy = f"return {due} of {dtype_name(x)}, as its `shape` and `dtype` promise", "mend its `read`"
+        raise SourceError.of(name, rule, f"{got} of {dtype_name(rows)}", remedy)
+    return rows
 
 
 def chunk_of(x: Any, n_heads: int | None = None) -> tuple[int, ...]:

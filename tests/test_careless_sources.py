@@ -1,0 +1,67 @@
+"""Inputs and sources of users that break their promises get an error, where compiled loops would read any memory."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pytest
+from problems import ON_NUMPY
+
+import cqs
+from cqs.errors import ShapeError, SourceError
+from cqs.kernels import KeyChunk
+from cqs.scores import Scores
+
+X = np.random.default_rng(0).standard_normal((1, 2, 100, 8), np.float32)
+WRONG = {"dtype": X.astype(np.float64), "tokens": X[:, :, :97], "heads": X[:, :1], "width": X[..., :4]}
+
+
+@dataclass
+class Careless:
+    """An input that promises to be like X."""
+
+    numbers: np.ndarray
+    shape, dtype, is_staged, read_bytes = X.shape, X.dtype, True, 0
+
+    def read(self, lead: Any, start: int, stop: int) -> np.ndarray:
+        return self.numbers[(*(lead or (...,)), slice(start, stop), slice(None))]
+
+    def close(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize("fault", WRONG)
+def test_an_input_must_return_what_it_promises(fault: str) -> None:
+    wrong, message = Careless(WRONG[fault]), r"must return \(1, 2, 100, 8\) of float32, as its `shape` and `dtype`"
+    for kernel in ON_NUMPY:
+        with pytest.raises(SourceError, match=f"`v` {message}"):
+            cqs.attention(X, X, wrong, kernel=kernel, workers=1)
+    with pytest.raises(SourceError, match=f"`dout` {message}"):
+        cqs.attention_backward(wrong, X, X, X, X, X[..., 0], workers=1)
+    with pytest.raises(SourceError, match=f"`k` {message}"):
+        cqs.attention_map(X, wrong, X[..., 0], workers=1)
+
+
+@pytest.mark.parametrize("fault", WRONG)
+@pytest.mark.parametrize("which", ["keys", "both"])
+def test_the_compiled_kernel_refuses_chunks_that_do_not_fit(fault: str, which: str) -> None:
+    pytest.importorskip("numba")
+
+    class Source:
+        def queries(self, group: Any, heads: Any = None) -> np.ndarray:
+            return X
+
+        def keys(self, group: Any, heads: Any = None) -> KeyChunk:
+            is_alike = which == "both" and fault != "heads"  # a single key head is valid
+            return KeyChunk(WRONG[fault], WRONG[fault] if is_alike else X)
+
+    plan = cqs.plan(X, X, X, workers=1, kernel="numba")
+    with pytest.raises(ShapeError, match="`chunks` must have keys and values that fit"):
+        cqs.Worker.of(plan, Source()).run(plan.task(0))
+
+
+def test_a_worker_refuses_the_scores_of_another_problem() -> None:
+    one, bias = X[:, :1], np.ones((1, 100, 100), np.float32)
+    scores = Scores.of(cqs.plan(one, one, one).problem, X, bias=bias)
+    with pytest.raises(ShapeError, match=r"`scores` must be for \(1, 2\) heads of 100 queries, got \(1, 1\) of 100"):
+        cqs.Worker.of(cqs.plan(X, X, X, bias=bias), cqs.ArraySource(X, X, X), scores)
