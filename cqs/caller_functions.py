@@ -225,8 +225,12 @@ def _check(
         raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
     pair = _dependent_pair(answers, level, (0, 0), queries, keys, has_vmap)
     if pair is None and n_entries * n_heads > 1:
-        with suppress(Exception):  # a shorter text may have no answers for pairs that its mask hides
-            pair = _dependent_pair(answers, level, (n_entries - 1, n_heads - 1), queries, keys, has_vmap)
+        last = n_entries - 1, n_heads - 1
+        try:
+            pair = _dependent_pair(answers, level, last, queries, keys, has_vmap)
+        except Exception:  # ignored if there is no other way: a shorter text may have no answers for its padding
+            if "torch" in sys.modules and _has_answers(lambda: answers(_PAIRS, *last, queries[:, None], keys)):
+                raise
     if pair is not None:
         rule = "answer for each pair of query and key alone"
         got = f"a function whose answer for query {pair[0]} and key {pair[1]} depends on other pairs"
@@ -236,6 +240,13 @@ def _check(
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
         _TRIED.add((identity, sizes, level))
+
+
+def _has_answers(ask: Callable[[], object]) -> bool:
+    with suppress(Exception), _no_warnings():
+        ask()
+        return True
+    return False
 
 
 def _dependent_pair(
@@ -263,15 +274,16 @@ def _dependent_pair(
 def _samples(queries: Integers, keys: Integers) -> list[tuple[Integers, int]]:
     """Return samples of places in queries and keys, `(n, 2)`, each with the number of them that must differ to count.
 
-    One may differ by rounding, at a threshold. On the diagonal, which most sparse masks show, many may be at one.
+    One may differ by rounding, at a threshold. Sparse masks show the diagonal, or the pairs below it. On the
+    diagonal, many may be at a threshold.
     """
     numbers = np.arange(_ALONE)
     late, early = 7 * numbers, 3 * numbers
     is_late = numbers % 4 < 2  # of half of them, the key is before the query, which matters if the function is causal
     scattered = np.where(is_late, late, early) % len(queries), np.where(is_late, early, late) % len(keys)
-    _, *diagonal = np.intersect1d(queries, keys, return_indices=True)
-    some = np.stack(diagonal, axis=1)[: 2 * _FEW]
-    return [(np.stack(scattered, axis=1), 2), (some, max(len(some), 2))]
+    on, below = (np.stack(np.intersect1d(queries - n, keys, return_indices=True)[1:], axis=1) for n in (0, 1))
+    on, below = on[: 2 * _FEW], below[:_FEW]
+    return [(np.stack(scattered, axis=1), 2), (below, 2), (on, max(len(on), 2))]
 
 
 def _differ(found: npt.NDArray[Any], expected: npt.NDArray[Any], block: npt.NDArray[Any]) -> Booleans:

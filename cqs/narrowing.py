@@ -17,6 +17,8 @@ from cqs.scores import Scores
 
 __all__ = ["narrowed", "refuse_other_tasks"]
 
+_BYTES_OF_A_PART = 4096  # that are sent in less time than it takes to cut a part out of an array
+
 
 class _Worker(Protocol):
     @property
@@ -71,6 +73,8 @@ def _of_array(array: Any, task: Task, heads: HeadBlock | None) -> Any:
     index = () if heads is None else tuple(i if isinstance(i, slice) else slice(i, i + 1) for i in heads.of_queries)
     lead = ((slice(None),) * array.ndim + index)[len(index) + 2 :]  # as they broadcast
     rows, columns = ([slice(x.start, x.stop) for x in _runs(of)] for of in (task.query_groups, task.key_groups))
+    if array.nbytes < _BYTES_OF_A_PART * len(rows) * len(columns):
+        return array
     return needed_at(array, [(*lead, row, column) for row in rows for column in columns])
 
 

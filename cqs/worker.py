@@ -95,7 +95,8 @@ class Worker:
         if isinstance(self.source, InputSource):
             self._check_inputs(self.source)
         heads, scores = (*self.problem.batch, self.problem.n_heads), self.scores
-        if scores is not None and scores.heads and (scores.heads, scores.n_queries) != (heads, self.problem.n_queries):
+        is_shaped = scores is not None and scores.heads and (scores.bias is not None or scores.score_mod is not None)
+        if scores is not None and is_shaped and (scores.heads, scores.n_queries) != (heads, self.problem.n_queries):
             rule = f"be for {heads} heads of {self.problem.n_queries} queries"
             got = f"{scores.heads} of {scores.n_queries}"
             raise ShapeError.of("scores", rule, got, "make them by `Scores.of` for this problem")

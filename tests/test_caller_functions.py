@@ -31,8 +31,9 @@ def apart(q: Any, k: Any) -> Any:
         lambda q, k: (q >= k) & (apart(q, k).max() <= 8),
         lambda q, k: q - k <= (q - k).mean(),
         lambda q, k: apart(q, k).max() <= 1,
+        lambda q, k: np.all([q > k, q - k < 4]),
     ],
-    ids=["sum", "max", "mean", "few pairs"],
+    ids=["sum", "max", "mean", "few pairs", "below the diagonal"],
 )
 def test_a_function_that_mixes_pairs_is_refused(answers: Callable[..., Any]) -> None:
     message = "must answer for each pair of query and key alone, got a function whose answer for query .* and key "

@@ -89,3 +89,9 @@ def test_masks_that_show_few_pairs(kind: str, side: int) -> None:
     x = torch.randn(1, 1, len(grid), 4, generator=torch.Generator().manual_seed(0))
     expected = cqs.attention(x, x, x, mask=flex.create_mask(rule, 1, 1, len(grid), len(grid), device="cpu"))
     torch.testing.assert_close(cqs.attention(x, x, x, mask=cqs.masks.Predicate(rule)), expected, atol=1e-5, rtol=1e-5)
+
+
+def test_a_function_that_fails_for_blocks_only_in_later_heads() -> None:
+    mask = cqs.masks.Predicate(lambda b, h, i, j: i >= j if h == 0 else torch.dot(PLACES[i], PLACES[j]) > 0)
+    seen = torch.stack([torch.ones(T, T).tril().bool(), *[PLACES @ PLACES.T > 0] * (H - 1)])
+    torch.testing.assert_close(cqs.attention(X, X, X, mask=mask), cqs.attention(X, X, X, mask=seen), atol=1e-5, rtol=0)
