@@ -13,7 +13,7 @@ from cqs.errors import OptionError, ShapeError, TileError
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Direct, Feed
 from cqs.kernels import KERNELS, Attend
-from cqs.narrowing import narrowed, refuse_other_tasks
+from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Grain, Plan, Task, Tile
@@ -177,8 +177,8 @@ class Worker:
         """
         self._check_task(task)
         if type(self.source) is InputSource or type(self.source) is ArraySource:  # a subclass may read in other ways
-            return narrowed(self, task, source=source_of_task(self.source, task))
-        return narrowed(self, task)
+            return for_one_task(self, task, source=source_of_task(self.source, task))
+        return for_one_task(self, task)
 
     def _check_task(self, task: Task) -> None:
         """Refuse what is not a task, and a task that needs tokens which the problem does not have."""

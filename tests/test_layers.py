@@ -26,7 +26,7 @@ LAYERS = (
     ("sources",),
     ("feeds",),
     ("uploads",),
-    ("computation", "narrowing"),
+    ("computation", "one_task"),
     ("worker",),
     ("sums", "in_order"),
     ("tiler",),

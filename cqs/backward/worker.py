@@ -14,7 +14,7 @@ from cqs.backward.source import GradientSource
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernels import KeyChunk, Region
-from cqs.narrowing import narrowed, refuse_other_tasks
+from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Task
 from cqs.scores import Scores
@@ -127,7 +127,7 @@ class GradientWorker:
 
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
-        return narrowed(self, task, source=self.source.for_task(task))
+        return for_one_task(self, task, source=self.source.for_task(task))
 
     def _bundle(
         self,

@@ -14,7 +14,7 @@ from cqs.feeds import Feed
 from cqs.kernels import Region
 from cqs.maps.bins import Bins, distinct
 from cqs.maps.kernel import Sums, most_together, sum_weights
-from cqs.narrowing import narrowed, refuse_other_tasks
+from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
 from cqs.schedule.task import even_cuts, head_in_problem
@@ -121,7 +121,7 @@ class MapWorker:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
         q, lse = (rows_of_task(x, task) for x in (self.q, self.lse))
         rest = None if self.rest is None else rows_of_task(self.rest, task)
-        return narrowed(self, task, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
+        return for_one_task(self, task, q=q, k=keys_of_task(self.k, task), lse=lse, rest=rest)
 
     def _bundle(
         self,

@@ -1,4 +1,4 @@
-"""Narrowing a worker to one task, so that of a mask or bias of T x S numbers only the task's share is pickled."""
+"""Workers for one task, so that of a mask or bias of T x S numbers only the task's share is pickled."""
 
 from collections.abc import Iterable
 from copy import copy
@@ -15,7 +15,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule import Group, HeadBlock, Task
 from cqs.scores import Scores
 
-__all__ = ["narrowed", "refuse_other_tasks"]
+__all__ = ["for_one_task", "refuse_other_tasks"]
 
 _BYTES_OF_A_PART = 4096  # that are sent in less time than it takes to cut a part out of an array
 
@@ -34,7 +34,7 @@ V = TypeVar("V")
 W = TypeVar("W", bound=_Worker)
 
 
-def narrowed(worker: W, task: Task, **inputs: Any) -> W:
+def for_one_task(worker: W, task: Task, **inputs: Any) -> W:
     """Return a copy of a worker whose field `only` is the task, and which has other `inputs`, by field names."""
     problem, scores = worker.problem, worker.scores
     if any(map(_is_of_pairs, problem.mask.arrays)):
@@ -45,7 +45,7 @@ def narrowed(worker: W, task: Task, **inputs: Any) -> W:
 
 
 def refuse_other_tasks(only: Task | None, task: Task) -> None:
-    """Raise an `OptionError` if a worker that is narrowed to one task gets another, which is not a part of it."""
+    """Raise an `OptionError` if a worker for one task gets another, which is not a part of it."""
     if only is None or task is only:
         return
     axes = (only.query_groups, task.query_groups), (only.key_groups, task.key_groups)
