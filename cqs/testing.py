@@ -9,13 +9,14 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import DTypeError, OptionError, ShapeError
-from cqs.hints import hints_of_lse, hints_of_out
-from cqs.judging import ULPS, Judgement, judge_lse, judge_out, judged_by_few, levels_of
 from cqs.masks import Mask
-from cqs.oracle import EVALUATIONS, Rows, as_numpy
-from cqs.oracle_backward import BackwardFormula, judge_gradients
+from cqs.oracle.backward import BackwardFormula, judge_gradients
+from cqs.oracle.forward import EVALUATIONS, Rows, as_numpy
+from cqs.oracle.hints import hints_of_lse, hints_of_out
+from cqs.oracle.judging import ULPS, Judgement, judge_lse, judge_out, judged_by_few, levels_of
+from cqs.oracle.scores import ScoreFormula
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
-from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
+from cqs.scores import ALiBi, Relative, checked_sink_logits, numbers_of
 from cqs.types import Array, Floats
 
 __all__ = ["ULPS", "assert_exact", "assert_exact_gradients", "reference_attention"]
@@ -192,21 +193,20 @@ def assert_exact_gradients(
     unnoticed.
     """
     q, k, v, dout = (as_numpy(name, x) for name, x in (("q", q), ("k", k), ("v", v), ("dout", dout)))
-    bias = _readable(bias)
     problem = AttentionProblem.of(q, k, v, mask=mask, is_causal=is_causal, scale=scale)
-    Scores.of(problem, q, softcap, bias)  # checks the arguments
+    scores = ScoreFormula.of(problem, softcap, bias)
     is_relative = isinstance(bias, Relative)
-    shape = getattr(numbers_of(bias), "shape", None)
+    shape = getattr(numbers_of(scores.bias), "shape", None)
     arrays = _checked_gradients(problem, gradients, dout, (q, k, v), shape)
     if dlse is not None:
         dlse = as_numpy("dlse", dlse)
         _check_shape("dlse", dlse, problem.lse_shape)
     rows = _rows(q, k, v, problem)
-    everything, visible = slice(0, problem.n_keys), rows.visible(np.arange(problem.n_keys))
+    keys = np.arange(problem.n_keys)
+    visible = rows.visible(keys)
     formula = BackwardFormula(
         rows.q, dout.reshape(*rows.q.shape[:-1], dout.shape[-1]), rows.k, rows.v, problem.scale,
-        visible=visible, softcap=softcap,
-        change=lambda scores: _changed(problem, softcap, bias, None, scores, everything),
+        visible=visible, softcap=softcap, change=partial(scores.of_all, keys),
         bias_shape=None if shape is None or len(arrays) == 3 else shape, is_relative=is_relative,
         sink_logits=_sinks(problem, sink_logits),
         dlse=None if dlse is None else np.where(visible.any(-1, keepdims=True), dlse.reshape(*rows.q.shape[:-1], 1), 0),
@@ -221,14 +221,9 @@ def _problem_and_rows(
 ) -> tuple[AttentionProblem, Rows]:  # fmt: skip
     """Return the problem and all of its rows, with the changes of their scores."""
     q, k, v = (as_numpy(name, x) for name, x in (("q", q), ("k", k), ("v", v)))
-    problem, bias = AttentionProblem.of(q, k, v, **of_problem), _readable(bias)
-    scores = Scores.of(problem, np.empty(0), softcap, bias, score_mod)  # checks the arguments
-    rows = replace(
-        _rows(q, k, v, problem),
-        change=None if scores is None else partial(_changed, problem, softcap, bias, scores.score_mod),
-        sink_logits=_sinks(problem, sink_logits),
-    )
-    return problem, rows
+    problem = AttentionProblem.of(q, k, v, **of_problem)
+    change = ScoreFormula.of(problem, softcap, bias, score_mod).of_all
+    return problem, replace(_rows(q, k, v, problem), change=change, sink_logits=_sinks(problem, sink_logits))
 
 
 def _sinks(problem: AttentionProblem, sink_logits: Any) -> Floats | None:
@@ -237,14 +232,6 @@ def _sinks(problem: AttentionProblem, sink_logits: Any) -> Floats | None:
         return None
     checked = checked_sink_logits(as_numpy("sink_logits", sink_logits), problem, np.empty(0))
     return _by_group(checked[..., 0], problem)[..., None, None]
-
-
-def _readable(bias: Floats | ALiBi | Relative | None) -> Floats | ALiBi | Relative | None:
-    """Return a bias whose numbers are a NumPy array."""
-    if bias is None or isinstance(bias, ALiBi):
-        return bias
-    readable: Floats | Relative = with_numbers(bias, as_numpy("bias", numbers_of(bias)))
-    return readable
 
 
 def _checked_gradients(
@@ -285,39 +272,6 @@ def _by_group(x: npt.NDArray[Any], problem: AttentionProblem) -> npt.NDArray[Any
     heads = (*problem.batch, problem.n_heads)
     G = problem.n_kv_heads
     return np.broadcast_to(x, heads).reshape(*problem.batch, G, problem.n_heads // G)
-
-
-def _changed(
-    problem: AttentionProblem,
-    softcap: float | None,
-    bias: Floats | ALiBi | Relative | None,
-    score_mod: Callable[..., Floats] | None,
-    scores: Floats,
-    keys: slice,
-) -> Floats:
-    """Apply softcap, bias and `score_mod` as their formulas say."""
-    q_idx, k_idx = np.arange(problem.n_queries)[:, None], np.arange(keys.start, keys.stop)
-    if softcap is not None:
-        scores = softcap * np.tanh(scores / softcap)
-    if isinstance(bias, ALiBi):
-        slopes = _by_group(np.array(bias.slopes), problem)[..., None, None].astype(scores.dtype)
-        offsets = _by_group(np.array(bias.offset, np.int64)[..., None], problem)[..., None, None]
-        scores = scores - slopes * abs(q_idx + offsets - k_idx)
-    elif isinstance(bias, Relative):
-        full = bias.table[..., k_idx - q_idx + problem.n_queries - 1]
-        heads = *problem.batch, problem.n_heads
-        scores = scores + np.broadcast_to(full, (*heads, *full.shape[-2:])).reshape(scores.shape)
-    elif bias is not None:
-        full = np.broadcast_to(bias, (*problem.batch, problem.n_heads, problem.n_queries, problem.n_keys))
-        scores = scores + full[..., keys].reshape(scores.shape)
-    if score_mod is not None:
-        scores = scores.copy()
-        G = problem.n_kv_heads
-        for b, index in enumerate(np.ndindex(*problem.batch)):
-            for h in range(problem.n_heads):
-                at = (*index, *divmod(h, problem.n_heads // G))
-                scores[at] = score_mod(scores[at], b, h, q_idx.copy(), k_idx.copy())
-    return scores
 
 
 def _check_shape(name: str, actual: Floats, shape: tuple[int, ...]) -> None:

@@ -54,6 +54,27 @@ def test_tokens_may_come_before_heads(cli: Run, tmp_path: Path, files: str) -> N
     assert_refused(cli(f"verify {files} --causal"), "if tokens come first")
 
 
+@pytest.mark.parametrize("option", ["", "--tokens-first"])
+def test_gradients_in_a_dump_are_checked(cli: Run, tmp_path: Path, option: str) -> None:
+    arrays = dumped(np.float32)
+    arrays["dout"] = arrays["v"] ** 2
+    gradients = cqs.attention_backward(**arrays, is_causal=True)
+    arrays |= zip(("dq", "dk", "dv"), gradients, strict=True)
+    arrays = {name: x.swapaxes(1, 2).copy() if option and name != "lse" else x for name, x in arrays.items()}
+    command = f"verify dump.npz --causal {option}"
+    save(tmp_path / "dump.npz", arrays)
+    assert cli(command)[0] == 0
+    save(tmp_path / "dump.npz", arrays | {"dk": arrays["dk"] * np.float32(1.001)})
+    code, text, error = cli(f"{command} --json")
+    found = json.loads(text)
+    assert (code, found["passed"], found["dq"]["passed"], found["dk"]["passed"]) == (1, False, True, False)
+    assert "FAILED: dk: the largest error" in error
+    save(tmp_path / "dump.npz", {name: x for name, x in arrays.items() if name not in ("dv", "lse")})
+    assert_refused(cli(command), "got no dv, lse")
+    save(tmp_path / "dump.npz", {name: x for name, x in arrays.items() if name not in ("dq", "dk", "dv")})
+    assert cli(command)[0] == 0
+
+
 @pytest.mark.parametrize(
     ("mistake", "hint"),
     [

@@ -11,7 +11,7 @@ from problems import DTYPES
 import cqs
 from cqs.errors import DTypeError, ShapeError
 from cqs.masks import Causal
-from cqs.oracle import as_numpy
+from cqs.oracle.forward import as_numpy
 from cqs.scores import Relative
 from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.verify import verify_rows

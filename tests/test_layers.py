@@ -33,7 +33,7 @@ LAYERS = (
     ("engines",),
     ("options",),
     ("jobs",),
-    ("progress", "trace", "judging", "hints", "oracle", "oracle_backward", "critical_rows"),
+    ("progress", "trace", "oracle"),
     ("verify", "testing", "plot"),
     ("placing",),
     ("call",),

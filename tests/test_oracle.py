@@ -11,9 +11,9 @@ from problems import DTYPES
 
 import cqs
 from cqs.errors import BackendError, OptionError, ShapeError
-from cqs.judging import judge_out
 from cqs.masks import Causal, Mask, NoMask, Random
-from cqs.oracle import EVALUATIONS, Rows
+from cqs.oracle.forward import EVALUATIONS, Rows
+from cqs.oracle.judging import judge_out
 from cqs.testing import assert_exact, reference_attention
 from cqs.verify import verify_rows
 
@@ -47,7 +47,7 @@ def arrays(dtype: str = "float64", T: int = 9) -> tuple[np.ndarray, ...]:
 def test_the_oracle_agrees_with_sums_by_hand(
     dtype: str, area: int, mask: Mask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cqs.oracle._AREA", area)  # many blocks of few keys, or a single block
+    monkeypatch.setattr("cqs.oracle.forward._AREA", area)  # many blocks of few keys, or a single block
     q, k, v = arrays(dtype)
     out, lse = reference_attention(q, k, v, scale=0.4, mask=mask)
     expected_out, expected_lse = by_hand(q.astype(float), k.astype(float), v.astype(float), 0.4, mask)

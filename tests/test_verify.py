@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from problems import Problem, problems
 
 import cqs
-import cqs.oracle
-import cqs.verify
-from cqs.critical_rows import border_rows, edge_rows
+import cqs.oracle.forward
+import cqs.verify.sample
 from cqs.errors import DTypeError, OptionError, ShapeError, SourceError
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, NoMask, PrefixLM, SlidingWindow
 from cqs.scores import ALiBi, Relative
 from cqs.testing import reference_attention
 from cqs.verify import verify_rows
+from cqs.verify.critical_rows import border_rows, edge_rows
 
 
 @settings(derandomize=True)
@@ -33,8 +33,8 @@ def test_verify_rows_has_no_false_alarms(problem: Problem, n_rows: int | None, s
 
 @pytest.mark.parametrize("is_causal", [False, True])
 def test_verify_rows_finds_the_error_that_float64_finds(monkeypatch: pytest.MonkeyPatch, is_causal: bool) -> None:
-    monkeypatch.setattr(cqs.oracle, "_AREA", 1000)  # many blocks of keys
-    monkeypatch.setattr(cqs.verify, "_MOST_ROWS", 30)
+    monkeypatch.setattr(cqs.oracle.forward, "_AREA", 1000)  # many blocks of keys
+    monkeypatch.setattr(cqs.verify.sample, "_MOST_ROWS", 30)
     rng = np.random.default_rng(1)
     q, k = (rng.standard_normal((2, n, 50, 8), dtype=np.float32) for n in (6, 3))
     out = cqs.attention(q, k, k, is_causal=is_causal)
@@ -57,7 +57,7 @@ def test_verify_rows_expects_infinities_and_nan_where_float64_has_them() -> None
 
 
 def test_verify_rows_memory_does_not_grow_with_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cqs.oracle, "_AREA", 1 << 16)  # blocks of 512 KiB in float64
+    monkeypatch.setattr(cqs.oracle.forward, "_AREA", 1 << 16)  # blocks of 512 KiB in float64
     k = np.random.default_rng(3).standard_normal((1, 100_000, 4), dtype=np.float32)
     q = k[:, :100]
     out = cqs.attention(q, k, k)
@@ -190,7 +190,7 @@ def test_files_are_verified_as_arrays_are(tmp_path: Path, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["npy", "zarr paths"])
 def test_files_are_verified_in_bounded_memory(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cqs.oracle, "_AREA", 1 << 16)  # blocks of 512 KiB in float64
+    monkeypatch.setattr(cqs.oracle.forward, "_AREA", 1 << 16)  # blocks of 512 KiB in float64
     x = np.random.default_rng(3).standard_normal((2, 100_000, 16), dtype=np.float32)  # 12 MiB each
     stored = save(tmp_path, kind, q=x[:, :200], k=x, v=x, out=cqs.attention(x[:, :200], x, x))
     del x
@@ -205,7 +205,7 @@ def test_what_cannot_be_verified_is_refused(tmp_path: Path) -> None:
     out = cqs.attention(q, q, q)
     with pytest.raises(SourceError, match="cannot be read"):
         verify_rows(tmp_path / "out.npy", q, q, q)
-    with pytest.raises(ShapeError, match="`out` must have the result's shape"):
+    with pytest.raises(ShapeError, match="`out` must have the shape"):
         verify_rows(out[:, :10], q, q, q)
     with pytest.raises(OptionError, match="`softcap`"):
         verify_rows(out, q, q, q, softcap=-1.0)

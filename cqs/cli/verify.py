@@ -14,16 +14,17 @@ from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_arr
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, path, whole
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
-from cqs.judging import Deviation
+from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE
 from cqs.units import format_seconds
-from cqs.verify import Verification, verify_rows
+from cqs.verify import Verification, verify_gradients, verify_rows
 
 __all__ = ["add_parser", "command", "error_rows", "verdict", "verification_json"]
 
 _USAGE = "[options] (Q K V OUT | INPUTS.npz OUT | DUMP)"
+_GRADIENTS = "dq", "dk", "dv"
 _EPILOG = """\
 Some rows of every head are computed again in float64, straight from the files
 and a little at a time, whatever wrote the output: the first, the last, those on
@@ -35,7 +36,8 @@ share of the values that it is made of. 16-bit outputs of 16-bit inputs are
 also compared with what rounding can do. Exit code 1: the result is not exact.
 
 A DUMP is one .safetensors file or .npz with the arrays q, k, v and out, and
-perhaps lse, which is then checked as well. Keep the dtypes of the kernel.
+perhaps lse, which is then checked as well. So are dq, dk and dv, which need
+dout and lse. Keep the dtypes of the kernel.
 
 examples:
   cqs verify q.npy k.npy v.npy out.npy --causal
@@ -56,7 +58,7 @@ def add_parser(parsers: Parsers) -> None:
     )
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="log-sum-exp of each query, to check as well")
     parser.add_argument(
-        "--tokens-first", action="store_true", help="q, k, v and the output are (..., tokens, heads, width)"
+        "--tokens-first", action="store_true", help="arrays are (..., tokens, heads, width), but for lse"
     )
     parser.add_argument("--seed", type=whole, default=0, metavar="N", help="which rows are drawn (default 0)")
     add_common(parser, "memory", "workers", "strategy", "json")
@@ -67,28 +69,38 @@ def add_parser(parsers: Parsers) -> None:
 def command(args: Arguments) -> int:
     """Run the command."""
     output = args.files[-1]
-    q, k, v, out, lse = _arrays(args)
-    plan, choice = _plan(args, (q, k, v), output)
-    p = plan.problem
-    with progress_bar("checking heads", p.n_batch_heads) as report:
-        started = perf_counter()
-        options: dict[str, Any] = {"n_rows": args.rows, "seed": args.seed, "plan": plan, "report": report, "lse": lse}
-        verification = verify_rows(out, q, k, v, **choice, **options)
-        seconds = perf_counter() - started
-    n_rows = prod(p.lse_shape)
+    arrays = _arrays(args)
+    plan, choice = _plan(args, [arrays[name] for name in "qkv"], output)
+    started = perf_counter()
+    with progress_bar("checking heads", plan.problem.n_batch_heads) as report:
+        of_out, gradients = _verified(arrays, **choice, n_rows=args.rows, seed=args.seed, plan=plan, report=report)
+    seconds, n_rows = perf_counter() - started, prod(plan.problem.lse_shape)
+    passed, in_words = all((of_out, *gradients.values())), verdict(of_out, **gradients)
     if args.json:
-        print_json(verification_json(verification) | {"n_rows_in_all": n_rows, "seconds": seconds})
-        if not verification.passed:
-            print(f"cqs: {output}: {verdict(verification)}", file=sys.stderr)
+        of_gradients = {name: verification_json(found) for name, found in gradients.items()}
+        totals = {"passed": passed, "n_rows_in_all": n_rows, "seconds": seconds}
+        print_json(verification_json(of_out) | of_gradients | totals)
+        if not passed:
+            print(f"cqs: {output}: {in_words}", file=sys.stderr)
     else:
-        rows = f"{verification.n_rows:,} of {n_rows:,} rows, in float64, {format_seconds(seconds)}"
-        print_table(f"cqs verify {output}", [("checked", rows), *error_rows(verification)])
-        print_verdict(verdict(verification), verification.passed)
-    return 0 if verification.passed else 1
+        rows = [("checked", f"{of_out.n_rows:,} of {n_rows:,} rows, in float64, {format_seconds(seconds)}")]
+        rows += error_rows(of_out) + [(name, _described(found.absolute)) for name, found in gradients.items()]
+        print_table(f"cqs verify {output}", rows)
+        print_verdict(in_words, passed)
+    return 0 if passed else 1
 
 
-def _arrays(args: Arguments) -> tuple[Any, ...]:
-    """Return q, k, v, the output, and the log-sum-exp or None."""
+def _verified(arrays: dict[str, Any], **options: Any) -> tuple[Verification, dict[str, Verification]]:
+    """Return the result for the output, and for each gradient if there are any."""
+    if "dq" not in arrays:
+        return verify_rows(**arrays, **options), {}
+    others = {name: x for name, x in arrays.items() if name not in _GRADIENTS}
+    found = verify_gradients([arrays[name] for name in _GRADIENTS], **others, **options)
+    return found.out, {name: getattr(found, name) for name in _GRADIENTS}
+
+
+def _arrays(args: Arguments) -> dict[str, Any]:
+    """Return q, k, v, out, and perhaps lse and the arrays of a backward pass, by these names."""
     *paths, output = args.files
     if len(paths) not in (0, 1, 3):
         rule = "be q.npy k.npy v.npy out.npy, or inputs.npz out.npy, or one archive with all four"
@@ -99,11 +111,17 @@ def _arrays(args: Arguments) -> tuple[Any, ...]:
     if paths:
         arrays = dict(zip(names, (*inputs_of(paths), input_of(output)), strict=True))
     else:
-        arrays = {**read_archive(output, names, optional=["lse"])}
+        arrays = {**read_archive(output, names, optional=["lse", "dout", *_GRADIENTS])}
     if any(os.path.samefile(output, path) for path in paths):
         raise OptionError.of("OUT", "be another file than the inputs", output, "give what `cqs run` wrote, last")
-    lse = arrays.get("lse") if args.lse is None else read_array("--lse", args.lse)
-    return *(_heads_first(name, arrays[name]) if args.tokens_first else arrays[name] for name in names), lse
+    if args.lse is not None:
+        arrays["lse"] = read_array("--lse", args.lse)
+    if arrays.keys().isdisjoint(_GRADIENTS):
+        arrays.pop("dout", None)
+    elif missing := [name for name in (*_GRADIENTS, "dout", "lse") if name not in arrays]:
+        rule, got = "hold dq, dk, dv, dout and lse if it holds a gradient", f"no {', '.join(missing)}"
+        raise OptionError.of(output, rule, got, "add what is missing, or leave the gradients out")
+    return {name: _heads_first(name, x) if args.tokens_first and name != "lse" else x for name, x in arrays.items()}
 
 
 def _heads_first(name: str, x: FileInput) -> FileInput:
@@ -163,10 +181,11 @@ def _described(measure: Deviation, ulps: str = "") -> str:
     return f"{measure.error:.2e}{ulps}{place}; {allowed}"
 
 
-def verdict(verification: Verification) -> str:
-    """Return the result of a verification in words."""
+def verdict(verification: Verification, **gradients: Verification) -> str:
+    """Return the result of a verification of an output, and perhaps of gradients, in words."""
     if verification.passed:
-        return "Passed: as exact as the plain formula."
+        faults = "; ".join(f"{name}: {_fault(found)}" for name, found in gradients.items() if not found.passed)
+        return f"FAILED: {faults}. The output is exact." if faults else "Passed: as exact as the plain formula."
     if verification.lse is not None and replace(verification, lse=None).passed:
         fault = f"{_fault(verification.lse)}. This is about the log-sum-exp; the output is exact"
     else:

@@ -48,6 +48,8 @@ class HeadReader:
 
     def rows(self, head: Index, numbers: Integers) -> Floats:
         """Return the tokens with some increasing numbers, with one read for consecutive ones, or those of a chunk."""
+        if len(numbers) == 0:
+            return self.tokens(head, 0, 0)
         step = min(self._chunk[-1], max(_MOST_KEPT // max(self.shape[-1], 1), 1)) if self._chunk else 1
         is_apart = np.diff(numbers) > 1 if step == 1 else np.diff(numbers // step) > 0
         runs = np.split(numbers, np.flatnonzero(is_apart) + 1)

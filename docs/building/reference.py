@@ -179,6 +179,7 @@ CHAPTERS = (
                 ("cqs.testing.assert_exact", "cqs.testing.assert_exact_gradients", "cqs.testing.reference_attention"),
             ),
             (cqs.verify, ("cqs.verify.verify_rows", "cqs.verify.Verification")),
+            (None, ("cqs.verify.verify_gradients", "cqs.verify.GradientVerification")),
             (cqs.events, tuple(f"cqs.events.{name}" for name in cqs.events.__all__ if name != "Emit")),
             (cqs.trace, tuple(f"cqs.trace.{name}" for name in cqs.trace.__all__)),
             (cqs.plot, tuple(f"cqs.plot.{name}" for name in cqs.plot.__all__)),

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
+from operator import add
 from typing import Any, TypeVar
 
 import numpy as np
@@ -199,6 +200,11 @@ class Rounding:
     sizes: Floats
     formulas: list[Floats]
     floors: Floats | int = 0
+
+    def __add__(self, other: "Rounding") -> "Rounding":
+        """Return the errors of sums that have the terms of both."""
+        formulas = list(map(add, self.formulas, other.formulas))
+        return Rounding(np.hypot(self.sizes, other.sizes), formulas, self.floors + other.floors)
 
     def reshape(self, shape: tuple[int, ...]) -> "Rounding":
         """Return all arrays in another shape."""

@@ -4,7 +4,7 @@ from math import isclose, log
 
 import numpy as np
 
-from cqs.judging import Judgement
+from cqs.oracle.judging import Judgement
 from cqs.problem import AttentionProblem
 from cqs.types import Floats
 

@@ -1,20 +1,21 @@
-"""The plain formula of attention's gradients in any precision. It holds all T x S scores, and uses NumPy only."""
+"""The plain formula of attention's gradients in any precision. It holds all scores of its queries and keys."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from operator import add
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
-from cqs.judging import Judgement, Rounding, judge_out, judged_by_few, smallest_normal
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
-from cqs.oracle import EVALUATIONS
+from cqs.oracle.forward import EVALUATIONS
+from cqs.oracle.judging import Judgement, Rounding, judge_out, judged_by_few, smallest_normal
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats
 
-__all__ = ["BackwardFormula", "judge_gradients"]
+__all__ = ["BackwardFormula", "Evaluated", "judge_gradients"]
 
 
 class _Evaluation(NamedTuple):
@@ -23,6 +24,37 @@ class _Evaluation(NamedTuple):
     q: Floats
     for_q: float
     for_scores: float
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Evaluated:
+    """One gradient by the exact formula and by the plain one. `a + b` has the terms of both.
+
+    Parameters
+    ----------
+    exact, magnitudes : array
+        The gradient in higher precision, and the sums of the magnitudes of its terms.
+    plain : list of array
+        Evaluations in the dtype of scores.
+    rounding : Rounding or None
+        Errors of 16-bit factors.
+    """
+
+    exact: Floats
+    magnitudes: Floats
+    plain: list[Floats]
+    rounding: Rounding | None
+
+    def __add__(self, other: "Evaluated") -> "Evaluated":
+        with np.errstate(all="ignore"):
+            plain = list(map(add, self.plain, other.plain))
+            rounding = self.rounding and other.rounding and self.rounding + other.rounding
+            return Evaluated(self.exact + other.exact, self.magnitudes + other.magnitudes, plain, rounding)
+
+    def judged(self, actual: Floats) -> Judgement:
+        """Compare a gradient as `judge_out` does, with sums of magnitudes instead of means."""
+        exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (self.exact, self.magnitudes, *self.plain))
+        return judge_out(actual, exact, plain, magnitudes, self.rounding and self.rounding.reshape(actual.shape))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,6 +81,9 @@ class BackwardFormula:
         Whether that is the shape of a table.
     sink_logits, dlse : array, optional
         Logits that add a score without a value, and gradient of the log-sum-exp, which broadcast to `(..., T, 1)`.
+    out, lse : array, `(..., T, E)` and `(..., T, 1)`, optional
+        Results of the forward pass, which are then not computed here. With them, the keys may be only some of those
+        that the queries see, and the gradients are their terms.
     """
 
     q: Floats
@@ -63,6 +98,8 @@ class BackwardFormula:
     is_relative: bool = False
     sink_logits: Floats | None = None
     dlse: Floats | None = None
+    out: Floats | None = None
+    lse: Floats | None = None
 
     def exact(self) -> tuple[list[Floats], list[Floats]]:
         """Evaluate in higher precision; return the gradients, and the sums of the magnitudes of their terms."""
@@ -75,7 +112,8 @@ class BackwardFormula:
 
         A backward pass computes weights as `exp(score - lse)`, where `lse` was rounded, and comes from scores with
         other rounding errors. Here it is the log-sum-exp of the previous evaluation. Where it is huge, and this
-        evaluation has the same, its rounding error is recovered, as by `cqs.lse_rounding`.
+        evaluation has the same, its rounding error is recovered, as by `cqs.lse_rounding`. A given log-sum-exp is
+        changed by one unit in the last place, like the queries, from the second evaluation on.
         """
         q, rng = self.q.astype(self._dtype), np.random.default_rng(0)
         evaluations, lse = [], None
@@ -86,8 +124,20 @@ class BackwardFormula:
             side = _Evaluation(near, for_q, for_scores)
             if lse is not None:
                 evaluations.append(self._gradients(side, lse))
-            lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
+            if self.lse is None:
+                lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
+            else:
+                lse = self.lse.astype(q.dtype)
+                lse = np.where((i > 0) & np.isfinite(lse), np.nextafter(lse, towards[..., :1]), lse)
         return evaluations
+
+    def evaluated(self, exact: tuple[list[Floats], list[Floats]], n: int) -> list[Evaluated]:
+        """Return for each gradient what `exact` has returned, together with n evaluations of the plain formula."""
+        plain, rounding = self.plain(n), self.rounding(n)
+        return [
+            Evaluated(x, magnitudes, [of_all[i] for of_all in plain], None if rounding is None else rounding[i])
+            for i, (x, magnitudes) in enumerate(zip(*exact, strict=True))
+        ]
 
     @property
     def _dtype(self) -> np.dtype[Any]:
@@ -104,7 +154,8 @@ class BackwardFormula:
         side = _Evaluation(self.q.astype(self._dtype), 1.0, self.scale)
         k, v, dout, dlse = self._inputs(side)
         weights, slopes = self._weights(side)
-        out, dweights, scale = weights @ v, dout @ v.swapaxes(-1, -2) + dlse, side.q.dtype.type(self.scale)
+        out = weights @ v if self.out is None else self.out.astype(v.dtype)
+        dweights, scale = dout @ v.swapaxes(-1, -2) + dlse, side.q.dtype.type(self.scale)
 
         def rounded(x: Floats, factor: Any = 1) -> Floats:
             nearest: Floats = (x * factor).astype(self.q.dtype).astype(x.dtype) / factor
@@ -159,7 +210,10 @@ class BackwardFormula:
             q, k, v, dout, dlse = map(abs, (q, k, v, dout, dlse))
         with np.errstate(all="ignore"):
             dweights = dout @ v.swapaxes(-1, -2)
-            mean = (weights * dweights).sum(-1, keepdims=True)
+            if self.out is None:
+                mean = (weights * dweights).sum(-1, keepdims=True)
+            else:
+                mean = ((abs(self.out) if of_magnitudes else self.out).astype(q.dtype) * dout).sum(-1, keepdims=True)
             dscores = weights * (dweights + (mean if of_magnitudes else -mean) + dlse)
             scale = q.dtype.type(abs(self.scale) if of_magnitudes else self.scale)
             return self._products(q, k, dout, weights, dscores, dscores * slopes, scale)
@@ -174,6 +228,8 @@ class BackwardFormula:
 
     def _shift_and_logarithm(self, scores: Floats) -> tuple[Floats, Floats]:
         """Return two terms of each row's log-sum-exp, `(..., T, 1)`: -inf in all without visible scores or sinks."""
+        if self.lse is not None:
+            return np.zeros_like(self.lse, scores.dtype), self.lse.astype(scores.dtype)
         top = scores.max(-1, keepdims=True, initial=-np.inf)
         sinks = None if self.sink_logits is None else self.sink_logits.astype(scores.dtype)
         top = top if sinks is None else np.maximum(top, sinks)
@@ -195,19 +251,11 @@ def _summed(dscores: Floats, shape: tuple[int, ...], is_relative: bool) -> Float
 
 
 def judge_gradients(actual: list[Floats], formula: BackwardFormula) -> list[Judgement]:
-    """Compare dq, dk, dv and optionally dbias as `judge_out` does, with sums of magnitudes instead of means."""
+    """Compare dq, dk, dv and optionally dbias with the formula."""
 
     def judged(n: int) -> list[Judgement]:
-        plain, rounding = formula.plain(n), formula.rounding(n)
-        judgements = []
-        for i, x in enumerate(actual):
-            formulas = [of_all[i].reshape(x.shape) for of_all in plain]
-            x_rounding = None if rounding is None else rounding[i].reshape(x.shape)
-            judgements.append(
-                judge_out(x, exact[i].reshape(x.shape), formulas, magnitudes[i].reshape(x.shape), x_rounding)
-            )
-        return judgements
+        return [due.judged(x) for due, x in zip(formula.evaluated(exact, n), actual, strict=True)]
 
     with single_threaded_blas():  # more threads are slower here
-        exact, magnitudes = formula.exact()
+        exact = formula.exact()
         return judged_by_few(judged, EVALUATIONS)

@@ -1,8 +1,4 @@
-"""The plain softmax formula in any precision and with limited memory, with which `cqs.judging` compares results.
-
-It uses NumPy only, and none of the code that it tests: no kernel, no merge, no region, and only the definition of
-masks.
-"""
+"""The plain softmax formula in any precision, with limited memory."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -15,10 +11,10 @@ import numpy.typing as npt
 from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespace_of, on_host, refuse_gradients
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
-from cqs.judging import Rounding
 from cqs.masks import Mask
+from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
-from cqs.types import Floats
+from cqs.types import Floats, Integers
 
 __all__ = ["EVALUATIONS", "Rows", "as_numpy"]
 
@@ -76,7 +72,7 @@ class Rows:
     mask : Mask
         Which keys each query sees. If heads differ, the leading axes are `(*B, G, H / G)`.
     change : function, optional
-        Function of the scaled scores `(..., R, s)` and the slice of their keys that returns the new scores.
+        Function of the positions of s keys and their scaled scores `(..., R, s)` that returns the new scores.
     sink_logits : array, optional
         Logits that add one score without a value to each query's softmax, of a shape that broadcasts to the leading
         axes and `(R, 1)`.
@@ -88,7 +84,7 @@ class Rows:
     numbers: npt.NDArray[np.int64]
     scale: float
     mask: Mask
-    change: Callable[[Floats, slice], Floats] | None = None
+    change: Callable[[Integers, Floats], Floats] | None = None
     sink_logits: Floats | None = None
 
     def exact(self) -> tuple[Floats, Floats, Floats]:
@@ -214,13 +210,12 @@ class Rows:
     def _scores(self, sides: list[_Side], keys: slice) -> Iterator[Floats]:
         """Yield the scores of each side for a slice of keys, with -inf where a query does not see the key."""
         k = self.k[..., keys, :].astype(sides[0].q.dtype)
-        visible = None
-        if not self.mask.hides_nothing:
-            visible = self.visible(np.arange(keys.start, keys.stop))
+        positions = np.arange(keys.start, keys.stop)
+        visible = None if self.mask.hides_nothing else self.visible(positions)
         for side in sides:
             for_k, for_scores = k.dtype.type(side.for_k), k.dtype.type(side.for_scores)
             scores = for_scores * (side.q @ (k * for_k).swapaxes(-1, -2))
-            scores = scores if self.change is None else self.change(scores, keys).astype(scores.dtype)
+            scores = scores if self.change is None else self.change(positions, scores).astype(scores.dtype, copy=False)
             yield scores if visible is None else np.where(visible, scores, -np.inf)
 
     def visible(self, keys: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:

@@ -1,0 +1,7 @@
+"""Checks of results of any length, by computing some of their rows again in float64, with limited memory."""
+
+from cqs.verify.gradients import verify_gradients
+from cqs.verify.results import GradientVerification, Verification
+from cqs.verify.rows import verify_rows
+
+__all__ = ["GradientVerification", "Verification", "verify_gradients", "verify_rows"]
