@@ -28,7 +28,7 @@ import numpy as np
 
 import cqs
 from cqs.backend.blas import blas_libraries
-from cqs.kernels.numba_modules import compiled, missing
+from cqs.kernels.numba.modules import compiled, missing
 from cqs.machine import available_cpus
 
 SHAPES = [(8, 8192, 64), (8, 4096, 128), (8, 2048, 64), (1, 16384, 64)]

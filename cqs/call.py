@@ -14,10 +14,10 @@ from cqs.backend import Device
 from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.caller_functions import takes
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError
+from cqs.functions.probing import takes
 from cqs.jobs import Job, ResumingEngine, chosen_tasks
 from cqs.machine import total_memory
 from cqs.masks import Mask

@@ -10,11 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.kernels import KERNELS, numba
+from cqs.kernels import KERNELS
 from cqs.kernels.compiled import pieces
 from cqs.kernels.compiled.loops import has_amx
 from cqs.kernels.compiled.vectors import LANES
 from cqs.kernels.contract import KeyChunk
+from cqs.kernels.numba import kernel as numba
 from cqs.masks import Dense, SlidingWindow
 from cqs.testing import assert_exact
 

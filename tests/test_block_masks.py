@@ -15,7 +15,7 @@ import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
 from cqs.kernels import Region
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba_steps import table_of_steps
+from cqs.kernels.numba.steps import table_of_steps
 from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, SlidingWindow
 from cqs.testing import assert_exact, assert_exact_gradients
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.caller_functions import some_tokens, tensors_needed
 from cqs.errors import OptionError
+from cqs.functions.probing import some_tokens, tensors_needed
 from cqs.masks import Predicate
 
 H, T = 4, 256

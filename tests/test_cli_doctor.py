@@ -11,7 +11,7 @@ from command_line import Run
 import cqs
 from cqs.backend.blas import BlasLibrary
 from cqs.cli.doctor import Facts, advice
-from cqs.kernels.numba_modules import uncacheable
+from cqs.kernels.numba.modules import uncacheable
 
 
 def facts(architecture: str = "Haswell", simd: tuple[str, ...] = ("X86_V4",), coretype: str | None = None) -> Facts:

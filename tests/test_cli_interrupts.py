@@ -26,7 +26,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)  # as the tests may hav
 import os, sys, threading, time
 import cqs
 from cqs.engines import LocalEngine
-from cqs.kernels.numba_modules import compiled, missing
+from cqs.kernels.numba.modules import compiled, missing
 
 for name in ("loops", "merging") if missing() is None else ():
     compiled(name)  # an interrupt has to wait until this is loaded

@@ -14,13 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numba import int64, njit, void
 
-from cqs.kernels import numba
 from cqs.kernels.compiled import reading, scores, tiles
 from cqs.kernels.compiled.functions import LIFT, log1p
 from cqs.kernels.compiled.products import multiply, multiply_ahead
 from cqs.kernels.compiled.vectors import LANES, VECTOR_BYTES, load, store
-from cqs.kernels.numba_scores import Change
-from cqs.kernels.numba_tables import FLOAT32, KINDS, places
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.scores import Change
+from cqs.kernels.numba.tables import FLOAT32, KINDS, places
 from cqs.schedule.scratch import PANEL
 
 LIFTED = 2.0**LIFT  # factor of all weights

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.kernels.numba_modules import compiled
+from cqs.kernels.numba.modules import compiled
 
 LIFT = 64  # of `lifted_exp2`
 

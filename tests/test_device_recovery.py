@@ -10,6 +10,7 @@ from slow_device import SlowDevice, SlowSlot
 
 import cqs
 import cqs.computation
+from cqs.engines.uploads import Uploads
 from cqs.feeds import Direct
 from cqs.kernels import KERNELS
 from cqs.partial import merge_into
@@ -17,7 +18,6 @@ from cqs.schedule import Group, SlotBytes
 from cqs.schedule.task import Read
 from cqs.sources import ArraySource
 from cqs.testing import assert_exact
-from cqs.uploads import Uploads
 
 STREAMED: dict[str, Any] = {"memory": "2.5 MiB", "strategy": "tiles"}
 

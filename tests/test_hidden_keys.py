@@ -7,8 +7,8 @@ import pytest
 
 import cqs
 from cqs.kernels import Region
-from cqs.kernels.numba_masks import without_hidden_keys
-from cqs.kernels.numba_modules import compiled
+from cqs.kernels.numba.masks import without_hidden_keys
+from cqs.kernels.numba.modules import compiled
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -109,7 +109,7 @@ def test_compiled_loops_compute_missing_values_and_padding(
 
     expected = results()
     k[:, ~KNOWN], v[:, ~KNOWN], q[:, ~is_text], dout[:, ~is_text] = np.inf, np.nan, np.nan, np.nan
-    monkeypatch.delattr("cqs.kernels.numba._Call._attend_carefully")
+    monkeypatch.delattr("cqs.kernels.numba.kernel._Call._attend_carefully")
     monkeypatch.delattr("cqs.backward.numba.Call.differentiate_carefully")
     v.flags.writeable = k.flags.writeable = False
     assert all(map(np.array_equal, results(), expected))

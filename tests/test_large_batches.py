@@ -60,7 +60,7 @@ def three_entries_a_task() -> Iterator[dict[str, Any]]:
     only = [HeadChoice(2, 3)]
     with (
         patch("cqs.schedule.budget.head_choices", return_value=only),
-        patch("cqs.second_pass.head_choices", return_value=only),
+        patch("cqs.second_pass.budget.head_choices", return_value=only),
     ):
         yield {"memory": 64 * MIB + 3}  # a budget for which no other test has left a plan in the cache
 

@@ -13,10 +13,10 @@ from allocations import traced
 from problems import DTYPES
 
 import cqs
-from cqs import lse_rounding
 from cqs.errors import BudgetError
-from cqs.kernels.numba_modules import missing
+from cqs.kernels.numba.modules import missing
 from cqs.masks import Causal, Random, SlidingWindow
+from cqs.second_pass import lse_rounding
 from cqs.testing import assert_exact_gradients
 
 N = 200

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError
-from cqs.lse_rounding import is_coarse
 from cqs.masks import Random
 from cqs.scores import ALiBi
+from cqs.second_pass.lse_rounding import is_coarse
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 

@@ -10,7 +10,7 @@ import pytest
 import cqs
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.kernels import Region
-from cqs.kernels.numba_seen import BlockTables
+from cqs.kernels.numba.seen import BlockTables
 from cqs.masks import (
     Causal,
     Coverage,

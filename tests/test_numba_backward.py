@@ -15,7 +15,7 @@ from cqs.backend.threads import Workspace
 from cqs.backward import Gradients, numba
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.kernels import numba_modules
+from cqs.kernels.numba import modules as numba_modules
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, Ranges, SlidingWindow
 from cqs.schedule import call_shape
 from cqs.scores import ALiBi

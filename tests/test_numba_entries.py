@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head, numba
+from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
+from cqs.kernels.numba import kernel as numba
 from cqs.masks import Blocks, Causal, Dense, Documents, KeyLengths, Predicate, PrefixLM, Random, Sinks, SlidingWindow
 from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact

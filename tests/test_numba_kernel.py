@@ -18,9 +18,11 @@ from hypothesis import strategies as st
 from kernel_calls import arrays_of, strips
 
 import cqs
-from cqs.kernels import KERNELS, KeyChunk, Region, numba, numba_modules
+from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.kernels.compiled.loops import room_size
-from cqs.kernels.numba import attend
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba import modules as numba_modules
+from cqs.kernels.numba.kernel import attend
 from cqs.masks import Causal, Dense, NoMask, Predicate, Sinks, SlidingWindow
 from cqs.partial import Partial
 from cqs.schedule import call_shape
@@ -298,7 +300,7 @@ def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.Mo
 
 
 def test_compilation_is_announced_unless_it_is_cached(tmp_path: Path) -> None:
-    code = "from cqs.kernels.numba_modules import compiled; compiled('merging')"  # takes the least time to compile
+    code = "from cqs.kernels.numba.modules import compiled; compiled('merging')"  # takes the least time to compile
     message = "Numba compiles cqs for float32 and this type of processor. This takes 20 to 40 seconds, and is cached.\n"
     for expected in (message, ""):
         found = subprocess.run(

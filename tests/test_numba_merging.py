@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.kernels import KERNELS, numba
-from cqs.kernels.numba import merge_into
+from cqs.kernels import KERNELS
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.kernel import merge_into
 from cqs.partial import Partial
 
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.kernels import numba_modules
-from cqs.kernels.numba_narrowing import round_into
+from cqs.kernels.numba import modules as numba_modules
+from cqs.kernels.numba.narrowing import round_into
 
 pytestmark = pytest.mark.skipif(numba_modules.missing() is not None, reason="Numba is not installed")
 

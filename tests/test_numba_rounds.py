@@ -13,12 +13,13 @@ pytest.importorskip("numba")
 from numba import int64, void
 
 from cqs.backend.threads import Workspace
-from cqs.kernels import KeyChunk, Region, numba
+from cqs.kernels import KeyChunk, Region
 from cqs.kernels.compiled.sharing import next_item
 from cqs.kernels.compiled.vectors import compiled
-from cqs.kernels.numba_cut import CallCut, cut_of
-from cqs.kernels.numba_rounds import Alone, Round, Rounds, rounds_of
-from cqs.kernels.numba_tables import Tables
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.cut import CallCut, cut_of
+from cqs.kernels.numba.rounds import Alone, Round, Rounds, rounds_of
+from cqs.kernels.numba.tables import Tables
 from cqs.masks import Causal, Dense, SlidingWindow
 from cqs.schedule.scratch import MOST_ITEMS
 

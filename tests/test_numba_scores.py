@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from kernel_calls import arrays_of, strips
 
 import cqs
-from cqs.kernels import KERNELS, KeyChunk, Region, numba
-from cqs.kernels.numba import attend
-from cqs.kernels.numba_tables import heads_together
+from cqs.kernels import KERNELS, KeyChunk, Region
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.kernel import attend
+from cqs.kernels.numba.tables import heads_together
 from cqs.masks import Causal
 from cqs.scores import ALiBi, Relative, Scores
 from cqs.testing import assert_exact
@@ -112,7 +113,7 @@ def test_few_queries_that_share_keys_have_the_biases_of_their_heads(
         "table": Relative(rng.standard_normal((2, H, T + S - 1))),
     }[name]
     options = {"bias": bias, "mask": Causal([S - T, 50]), "kernel": "numba", "workers": 1}
-    with patch("cqs.kernels.numba_cut.heads_together", side_effect=heads_together) as grouped:
+    with patch("cqs.kernels.numba.cut.heads_together", side_effect=heads_together) as grouped:
         out = cqs.attention(q, k, v, **options)
     assert grouped.call_args.args[1] > 1
     assert_exact(out, q, k, v, bias=bias, mask=options["mask"])

@@ -11,7 +11,7 @@ from test_numba_entries import BIASES, MASKS, inputs
 import cqs
 from cqs.backward import numba, per_head, short_heads
 from cqs.engines import LocalEngine
-from cqs.kernels import numba_modules
+from cqs.kernels.numba import modules as numba_modules
 from cqs.masks import KeyLengths, Random
 from cqs.schedule import call_shape
 from cqs.scores import ALiBi

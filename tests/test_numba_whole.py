@@ -6,9 +6,9 @@ import pytest
 
 import cqs
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_spans import table_of_spans
-from cqs.kernels.numba_tables import Tables
+from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.spans import table_of_spans
+from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import Causal, Documents, Mask, NoMask, SlidingWindow
 

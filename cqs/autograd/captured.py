@@ -11,12 +11,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from cqs.backend.arrays import is_dual, may_have_derivative
-from cqs.caller_functions import answer
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
+from cqs.functions.probing import answer
 from cqs.problem import AttentionProblem
-from cqs.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
-from cqs.score_mod_gradients import check_differentiable
+from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
+from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
 __all__ = ["CapturingMod", "Uses", "prepared"]

@@ -13,10 +13,10 @@ from cqs.autograd.captured import Uses
 from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
 from cqs.backend.arrays import is_tensor
 from cqs.errors import BackendError, OptionError
-from cqs.lse_rounding import is_coarse
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
-from cqs.score_mod import leaves_of
+from cqs.scores.score_mod import leaves_of
+from cqs.second_pass.lse_rounding import is_coarse
 from cqs.types import Array
 
 __all__ = ["Inputs", "Options", "attend", "rounding_errors"]
@@ -185,7 +185,7 @@ class RoundingErrors(_Function):
 
     @staticmethod
     def forward(options: Options, lse: Array, *inputs: Any) -> Results:
-        """Compute them; see `cqs.lse_rounding`."""
+        """Compute them; see `cqs.second_pass.lse_rounding`."""
         x, lse = Inputs(*inputs), lse.detach()
         return (rest_of(lse, x.q, x.k, *options.of_pass(x)) if is_coarse(lse) else torch.zeros_like(lse),)
 

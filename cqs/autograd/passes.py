@@ -7,14 +7,14 @@ from typing import Any, Never
 import cqs.api
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backward import attention_backward, sink_logits_backward
-from cqs.caller_functions import some_tokens
 from cqs.errors import BackendError
-from cqs.lse_rounding import rounding_errors
+from cqs.functions.probing import some_tokens
 from cqs.masks import Mask, is_json
 from cqs.masks.samples import sample_of, some_heads
 from cqs.problem import AttentionProblem
-from cqs.score_mod import leaves_of, made_up
 from cqs.scores import Relative, Scores
+from cqs.scores.score_mod import leaves_of, made_up
+from cqs.second_pass.lse_rounding import rounding_errors
 from cqs.types import Array
 
 __all__ = ["Changing", "answers_of_some", "backward", "forward", "refuse_derivative", "rest_of"]

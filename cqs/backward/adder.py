@@ -12,8 +12,8 @@ from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import HeadBlock, Plan
-from cqs.score_mod_gradients import added
 from cqs.scores import Relative, numbers_of
+from cqs.scores.score_mod_gradients import added
 from cqs.types import Array
 
 __all__ = ["GradientAdder"]

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from math import prod
 
 from cqs.backward.bias import BiasShape
-from cqs.lse_rounding import BYTES_PER_ROW
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
-from cqs.second_pass import SLOWDOWNS, PassCandidate
+from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
+from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
 __all__ = ["BackwardCandidate"]

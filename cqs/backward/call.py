@@ -27,16 +27,16 @@ from cqs.checks import check_inputs, check_listener, check_names, check_places, 
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
-from cqs.kernels.numba_modules import missing
-from cqs.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
+from cqs.kernels.numba.modules import missing
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
-from cqs.score_mod_gradients import check_differentiable
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
-from cqs.second_pass import budget_beside, fastest_within
+from cqs.scores.score_mod_gradients import check_differentiable
+from cqs.second_pass.budget import budget_beside, fastest_within
+from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
 from cqs.types import Array, InputLike, Namespace
 

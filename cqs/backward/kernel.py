@@ -31,8 +31,8 @@ from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
-from cqs.score_mod_gradients import VJP
 from cqs.scores import Relative
+from cqs.scores.score_mod_gradients import VJP
 from cqs.types import Array, Booleans, DType, Namespace
 
 __all__ = ["QueryRows", "differentiate"]

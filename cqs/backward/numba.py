@@ -22,13 +22,13 @@ from cqs.backward.kernel import QueryRows, differentiate
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba import can_scale, factors
-from cqs.kernels.numba_heads import Variation
-from cqs.kernels.numba_modules import compiled
-from cqs.kernels.numba_scores import Changes, is_compiled
-from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_steps import least_rows
-from cqs.kernels.numba_tables import KINDS, Tables, heads_together, places, places_of_keys
+from cqs.kernels.numba.heads import Variation
+from cqs.kernels.numba.kernel import can_scale, factors
+from cqs.kernels.numba.modules import compiled
+from cqs.kernels.numba.scores import Changes, is_compiled
+from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.steps import least_rows
+from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, LONGEST_VECTOR, MOST_NUMBA_KEYS, PAGE_KEYS

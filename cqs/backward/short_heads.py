@@ -17,10 +17,10 @@ from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import BIAS, BLOCKS, MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, Part, is_supported, items_of
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
-from cqs.kernels.numba_heads import Index, Variation
-from cqs.kernels.numba_scores import offsets_of
-from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_tables import Tables
+from cqs.kernels.numba.heads import Index, Variation
+from cqs.kernels.numba.scores import offsets_of
+from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.tables import Tables
 from cqs.schedule.scratch import BACKWARD_SHARES, MOST_HEAD_SUMS, MOST_ITEMS
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers

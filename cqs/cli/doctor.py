@@ -15,7 +15,7 @@ from cqs.backend.blas import BlasLibrary, blas_libraries
 from cqs.cli.doctor_gpu import GpuFacts, gpu_facts, gpu_rows
 from cqs.cli.options import Arguments, Parsers, add_command, add_common
 from cqs.cli.terminal import print_json, print_table, print_text, print_verdict
-from cqs.kernels.numba_modules import uncacheable
+from cqs.kernels.numba.modules import uncacheable
 from cqs.machine import available_cpus
 from cqs.schedule import default_workers
 

@@ -12,6 +12,7 @@ from cqs.backend.arrays import dtype_of, plain_arithmetic
 from cqs.backend.choosing import numbered
 from cqs.backend.threads import stopped_by
 from cqs.engines.turns import Accept, Turns
+from cqs.engines.uploads import DeviceSource, Uploads
 from cqs.errors import OptionError
 from cqs.events import DeviceBusy, Event
 from cqs.feeds import Direct, Feed, ReadAhead
@@ -20,7 +21,6 @@ from cqs.partial import Partial
 from cqs.schedule import Plan, Task
 from cqs.schedule.task import PlannedRead
 from cqs.types import DType
-from cqs.uploads import DeviceSource, Uploads
 from cqs.worker import TaskResult, Worker
 
 __all__ = ["DeviceEngine"]

@@ -11,7 +11,7 @@ from cqs.errors import BackendError, OptionError
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.identity import contents_of, differences, file_of, identity_of
 from cqs.jobs.manifest import Manifest
-from cqs.kernels.numba_modules import uncacheable, unusable
+from cqs.kernels.numba.modules import uncacheable, unusable
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import Scores

@@ -8,8 +8,8 @@ import numpy as np
 
 from cqs.backend.arrays import dtype_of, namespace_of
 from cqs.backend.threads import advance, watched_by
-from cqs.kernels import numba
 from cqs.kernels.contract import Attend, KeyChunk
+from cqs.kernels.numba import kernel as numba
 from cqs.kernels.region import Region
 from cqs.partial import Partial, copy_into
 from cqs.problem import DTYPES, dtype_name

@@ -7,8 +7,10 @@ from typing import NoReturn
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.errors import OptionError
-from cqs.kernels import blockwise, cudnn, gemm, numba, numba_narrowing, numpy_threads, reference
+from cqs.kernels import blockwise, cudnn, gemm, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
+from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba import narrowing as numba_narrowing
 from cqs.partial import Merge, merge_into
 from cqs.types import Array, Namespace
 

@@ -4,13 +4,13 @@ from dataclasses import dataclass
 from math import prod
 from typing import NamedTuple, Self
 
-from cqs.lse_rounding import BYTES_PER_ROW
 from cqs.maps.bins import Bins
 from cqs.maps.kernel import BINS_AT_ONCE, most_together
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
-from cqs.second_pass import SLOWDOWNS, PassCandidate
+from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
+from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
 __all__ = ["BinSizes", "MapCandidate"]

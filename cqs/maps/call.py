@@ -16,7 +16,6 @@ from cqs.checks import check_inputs, check_listener, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
 from cqs.events import Emit
-from cqs.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.budget import BinSizes, MapCandidate
@@ -26,7 +25,8 @@ from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.second_pass import budget_beside, fastest_within
+from cqs.second_pass.budget import budget_beside, fastest_within
+from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_input
 from cqs.types import Array, InputLike
 

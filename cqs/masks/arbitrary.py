@@ -10,9 +10,9 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array
 
-from cqs.caller_functions import answer, checked_level, described, of_arrays, takes, tensors_needed, uses_argument
 from cqs.checks import broadcasts
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
+from cqs.functions.probing import answer, checked_level, described, of_arrays, takes, tensors_needed, uses_argument
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
 from cqs.masks.padding import padding_of
 from cqs.pickling import reduce_compactly
@@ -195,7 +195,7 @@ class _Rule(EvaluatedMask):
     function: Callable[..., Any]
     b: int
     h: int
-    tensors: int = 0  # see `cqs.caller_functions.answer`
+    tensors: int = 0  # see `cqs.functions.probing.answer`
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, and check the dtype and shape of its result."""

@@ -5,7 +5,7 @@ from math import prod
 
 import numpy as np
 
-from cqs.caller_functions import some_tokens
+from cqs.functions.probing import some_tokens
 from cqs.masks.mask import Mask
 
 __all__ = ["sample_of", "some_heads"]

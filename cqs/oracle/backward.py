@@ -112,8 +112,8 @@ class BackwardFormula:
 
         A backward pass computes weights as `exp(score - lse)`, where `lse` was rounded, and comes from scores with
         other rounding errors. Here it is the log-sum-exp of the previous evaluation. Where it is huge, and this
-        evaluation has the same, its rounding error is recovered, as by `cqs.lse_rounding`. A given log-sum-exp is
-        changed by one unit in the last place, like the queries, from the second evaluation on.
+        evaluation has the same, its rounding error is recovered, as the backward pass of cqs does. A given log-sum-exp
+        is changed by one unit in the last place, like the queries, from the second evaluation on.
         """
         q, rng = self.q.astype(self._dtype), np.random.default_rng(0)
         evaluations, lse = [], None

@@ -4,7 +4,7 @@ The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `pr
 `loops`. Threads take items by `sharing`. `backward_bias`, `backward_tiles` and `backward` compute gradients, and
 `merging` merges partial results. `pieces`, `weighing`, `amx` and `amx_tiles` are for processors with AMX.
 
-`cqs.kernels.numba_modules` imports these files when a call first needs them, since they import Numba, which compiles a
+`cqs.kernels.numba.modules` imports these files when a call first needs them, since they import Numba, which compiles a
 file when it is imported. This takes 20 to 40 seconds the first time. The result is cached beside the file or in the
 user's cache directory. Everything is compiled again if any of these files changes; see `loading`.
 

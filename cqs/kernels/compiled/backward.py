@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numba import boolean, int32, int64, types, void
 
-from cqs.kernels.numba_scores import Change
+from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .backward_bias import BiasSums

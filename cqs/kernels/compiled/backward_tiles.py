@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 from numba import boolean, int64, types, void
 
-from cqs.kernels.numba_scores import Change
+from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals

@@ -9,7 +9,7 @@ from numba import int64, types, void
 from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba_tables import BFLOAT16, FLOAT16
+from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 from cqs.schedule.scratch import PANEL
 
 from .number import IS_DOUBLE, ITEM, OWN_KIND, as_real

@@ -7,7 +7,7 @@ from llvmlite import ir
 from numba import boolean, int64, types, void
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba_tables import BOUNDED, FLAGGED
+from cqs.kernels.numba.tables import BOUNDED, FLAGGED
 from cqs.schedule.scratch import PANEL
 
 from .number import ITEM, as_real

@@ -15,7 +15,7 @@ __all__ = ["QuickCache"]
 
 # the files of `cqs` that compiled code is made of, including those that it takes constants and types from
 _SOURCES = (
-    "kernels/compiled/*.py", "kernels/numba_scores.py", "kernels/numba_tables.py", "masks/random_pairs.py",
+    "kernels/compiled/*.py", "kernels/numba/scores.py", "kernels/numba/tables.py", "masks/random_pairs.py",
     "schedule/scratch.py",
 )  # fmt: skip
 

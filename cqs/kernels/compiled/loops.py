@@ -12,7 +12,7 @@ from numba import boolean, float64, int32, int64, void
 from numba.extending import register_jitable
 from numba.types import UniTuple
 
-from cqs.kernels.numba_scores import Change
+from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
@@ -318,7 +318,7 @@ def attend(
     starts : int64, `(n,)`
         Number of keys before each chunk, if there are `hidden_keys`.
     change, of_heads, slopes, tokens
-        How scores are changed before the mask; see `cqs.kernels.numba_scores.Changes`.
+        How scores are changed before the mask; see `cqs.kernels.numba.scores.Changes`.
     room_array : REAL
         Buffer of the size that `room_size` returns, which begins at a cache line.
     most_lanes, most_keys : int

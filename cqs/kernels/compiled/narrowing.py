@@ -5,7 +5,7 @@ from llvmlite import ir
 from numba import int64, types, void
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba_tables import FLOAT16
+from cqs.kernels.numba.tables import FLOAT16
 
 from .vectors import HAS_FLOAT16, LANES, compiled, pointer
 
@@ -53,7 +53,7 @@ _round_vector, _round_number = _rounding(LANES), _rounding(1)
 def round_rows(sources, targets, n_heads, n_rows):
     """Round contiguous rows of float32 to contiguous rows of bfloat16, or of float16 if `HAS_FLOAT16`.
 
-    Both arrays are given by their places, `(batch, 6)`; see `cqs.kernels.numba_tables.places`.
+    Both arrays are given by their places, `(batch, 6)`; see `cqs.kernels.numba.tables.places`.
     """
     kind, width = targets[0, 4], targets[0, 5]
     whole = width // LANES * LANES

@@ -3,7 +3,7 @@
 import numpy as np
 from numba import float32, float64
 
-from cqs.kernels.numba_tables import FLOAT32, FLOAT64
+from cqs.kernels.numba.tables import FLOAT32, FLOAT64
 
 from . import DTYPE
 

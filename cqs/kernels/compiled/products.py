@@ -13,7 +13,7 @@ from numba import boolean, int64, types, void
 from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba_tables import BFLOAT16, FLOAT16
+from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch

@@ -6,7 +6,7 @@ import numpy as np
 from numba import int64, types, void
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba_tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
+from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
 from cqs.schedule.scratch import LINE_BYTES, PANEL
 
 from .number import ITEM, OWN_KIND, REAL, as_real
@@ -160,7 +160,7 @@ def _rows(place, head, first, n):
 
 @register_jitable
 def locate(chunks, batch, chunk, head, first, n):
-    """Return the `Rows` of n keys of a chunk, and of their values; see `cqs.kernels.numba_tables.places_of_keys`."""
+    """Return the `Rows` of n keys of a chunk, and of their values; see `cqs.kernels.numba.tables.places_of_keys`."""
     return _rows(chunks[batch, chunk, 0], head, first, n), _rows(chunks[batch, chunk, 1], head, first, n)
 
 

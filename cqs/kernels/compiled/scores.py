@@ -3,7 +3,7 @@
 import numpy as np
 from numba import boolean, int64, types, void
 
-from cqs.kernels.numba_scores import Change
+from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .functions import tanh
@@ -26,7 +26,7 @@ PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds o
 
 @inlined
 def change_of_head(change, of_heads, slopes, head):
-    """Return the `Change` of the first head of an item; see `cqs.kernels.numba_scores.Changes`."""
+    """Return the `Change` of the first head of an item; see `cqs.kernels.numba.scores.Changes`."""
     if len(of_heads) == 0:
         return change
     slope, of_slopes = (slopes[head], address_of(slopes) + head * ITEM) if len(slopes) > 0 else (_ZERO, 0)

@@ -13,7 +13,7 @@ from numba import boolean, int64, njit, types
 from numba.core.registry import cpu_target
 from numba.extending import intrinsic, models, overload, register_model
 
-from cqs.kernels.numba_tables import BFLOAT16, FLOAT16, FLOAT32
+from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32
 
 from .loading import QuickCache
 from .number import IS_DOUBLE, ITEM, OWN_KIND, REAL

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from cqs.kernels.numba_tables import ALL_SEEN, FLAGGED, Tables
+from cqs.kernels.numba.tables import ALL_SEEN, FLAGGED, Tables
 from cqs.kernels.region import Region
 from cqs.masks import Mask
 from cqs.types import Booleans, Integers

@@ -8,7 +8,7 @@ from typing import Self
 import numpy as np
 
 from cqs.backend.threads import raise_if_stopped
-from cqs.kernels.numba_tables import Tables
+from cqs.kernels.numba.tables import Tables
 from cqs.schedule.scratch import MOST_ITEMS
 from cqs.types import Integers
 

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import numpy as np
 
-from cqs.kernels.numba_tables import ALL_SEEN, Tables
+from cqs.kernels.numba.tables import ALL_SEEN, Tables
 from cqs.kernels.region import Region
 
 __all__ = ["Runs", "table_of_whole_runs", "whole_runs"]

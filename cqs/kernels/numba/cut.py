@@ -12,11 +12,11 @@ from math import prod
 
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import row_blocks, shape_of_call
-from cqs.kernels.numba_heads import Index, Variation
-from cqs.kernels.numba_rounds import Alone, Round, round_of_masks, rounds_of
-from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_steps import least_rows
-from cqs.kernels.numba_tables import heads_together
+from cqs.kernels.numba.heads import Index, Variation
+from cqs.kernels.numba.rounds import Alone, Round, round_of_masks, rounds_of
+from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.steps import least_rows
+from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
 from cqs.schedule.call_shape import CallShape

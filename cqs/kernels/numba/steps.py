@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from cqs.kernels.numba_tables import BOUNDED, Tables
+from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
 from cqs.masks import And, Blocks, Mask, NoMask, Not, Or
 from cqs.schedule.scratch import LEAST_STEP

@@ -8,11 +8,11 @@ from typing import NamedTuple, cast
 import numpy as np
 
 from cqs.kernels.blocks import columns_seen, in_chunks
-from cqs.kernels.numba_pairs import table_of_pairs
-from cqs.kernels.numba_spans import SPAN_BYTES, table_of_spans
-from cqs.kernels.numba_steps import segments_of_step, table_of_steps
-from cqs.kernels.numba_tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
-from cqs.kernels.numba_whole import Runs, table_of_whole_runs, whole_runs
+from cqs.kernels.numba.pairs import table_of_pairs
+from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
+from cqs.kernels.numba.steps import segments_of_step, table_of_steps
+from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
+from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS

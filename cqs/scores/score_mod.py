@@ -12,7 +12,8 @@ import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import is_of_jax, is_tensor, namespace_of, on_host
-from cqs.caller_functions import (
+from cqs.errors import BackendError, OptionError, ShapeError
+from cqs.functions.probing import (
     answer,
     as_tensor,
     checked_level,
@@ -22,7 +23,6 @@ from cqs.caller_functions import (
     tensors_needed,
     uses_argument,
 )
-from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.problem import AttentionProblem
 from cqs.types import Array
 

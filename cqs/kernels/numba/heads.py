@@ -12,12 +12,12 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
-from cqs.kernels.numba_masks import without_hidden_keys, without_random_pairs
-from cqs.kernels.numba_pairs import bytes_of_pairs, table_of_pairs
-from cqs.kernels.numba_scores import Changes, changes_of, no_changes
-from cqs.kernels.numba_seen import BlockTables
-from cqs.kernels.numba_spans import SPAN_BYTES, table_of_spans
-from cqs.kernels.numba_tables import Tables
+from cqs.kernels.numba.masks import without_hidden_keys, without_random_pairs
+from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
+from cqs.kernels.numba.scores import Changes, changes_of, no_changes
+from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
+from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS

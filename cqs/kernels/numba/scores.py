@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from cqs.kernels.numba_tables import KINDS
+from cqs.kernels.numba.tables import KINDS
 from cqs.kernels.region import Region
 from cqs.masks.random_pairs import RandomPairs
 from cqs.problem import dtype_name

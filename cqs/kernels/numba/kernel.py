@@ -21,12 +21,12 @@ from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_st
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import KeyChunk, Request, check_chunks
-from cqs.kernels.numba_cut import CallCut, cut_of, last_cut_of, worth_remembering
-from cqs.kernels.numba_heads import Index
-from cqs.kernels.numba_modules import compiled, missing
-from cqs.kernels.numba_rounds import Alone, Round, Rounds, rounds_of
-from cqs.kernels.numba_scores import REALS, Changes, is_compiled
-from cqs.kernels.numba_tables import KINDS, places, places_of_keys
+from cqs.kernels.numba.cut import CallCut, cut_of, last_cut_of, worth_remembering
+from cqs.kernels.numba.heads import Index
+from cqs.kernels.numba.modules import compiled, missing
+from cqs.kernels.numba.rounds import Alone, Round, Rounds, rounds_of
+from cqs.kernels.numba.scores import REALS, Changes, is_compiled
+from cqs.kernels.numba.tables import KINDS, places, places_of_keys
 from cqs.kernels.numpy_threads import Unit
 from cqs.kernels.region import Region
 from cqs.partial import Partial

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.kernels.contract import KeyChunk
-from cqs.kernels.numba_modules import compiled
+from cqs.kernels.numba.modules import compiled
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Integers

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import CQSError, OptionError
-from cqs.inverted_truths import inverts_truths
+from cqs.functions.inverted_truths import inverts_truths
 from cqs.types import Booleans, Integers
 
 __all__ = [
@@ -136,7 +136,7 @@ def answer(function: Callable[..., Any], level: int, arguments: Iterable[Any]) -
     """Call a function with arrays (0), with tensors (1, 2; see `with_tensors`), or for each pair alone (3)."""
     if level < _PAIRS:
         return function(*with_tensors(level, arguments))
-    return import_module("cqs.vmapped").of_each_pair(function, with_tensors(2, arguments))
+    return import_module("cqs.functions.vmapped").of_each_pair(function, with_tensors(2, arguments))
 
 
 def checked_level(

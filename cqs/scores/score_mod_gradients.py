@@ -7,10 +7,10 @@ from importlib import import_module
 from typing import Any
 
 from cqs.backend.arrays import is_tensor
-from cqs.caller_functions import as_tensor
 from cqs.errors import CQSError, OptionError
+from cqs.functions.probing import as_tensor
 from cqs.problem import AttentionProblem
-from cqs.score_mod import LOST, ScoreMod, is_empty, leaves_of, made_up, of_head
+from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, made_up, of_head
 from cqs.types import Array
 
 __all__ = ["VJP", "CapturedSums", "added", "check_differentiable", "vjp_of"]

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from cqs.kernels.numba_tables import BOUNDED, Tables
+from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
 from cqs.types import Booleans, Integers
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from cqs.kernels.numba_modules import compiled
-from cqs.kernels.numba_tables import KINDS, places
+from cqs.kernels.numba.modules import compiled
+from cqs.kernels.numba.tables import KINDS, places
 from cqs.problem import dtype_name
 from cqs.types import Array
 

@@ -1,0 +1,5 @@
+"""The Python side of the kernel `numba`, whose loops are in `cqs.kernels.compiled`. Start with `kernel`.
+
+`cut` divides a call into blocks of rows. `seen` finds the keys that each block sees, by `whole`, `spans`, `steps` or
+`pairs`, depending on the mask. `tables` holds the answers as integers, and `rounds` shares the work between threads.
+"""

@@ -1,0 +1,187 @@
+"""All changes of the scores of a call, as kernels get them."""
+
+import math
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Self
+
+import numpy as np
+
+from cqs.errors import OptionError, ShapeError
+from cqs.masks.entries import check_broadcast, entry, shape_of
+from cqs.pickling import reduce_compactly
+from cqs.problem import AttentionProblem
+from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
+from cqs.scores.score_mod_gradients import VJP, CapturedSums, vjp_of
+from cqs.types import Array, Namespace
+
+__all__ = ["Scores"]
+
+_LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, larger ones change none
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scores:
+    """Changes of the scores before the mask. Use `Scores.of`, which checks the arguments.
+
+    Parameters
+    ----------
+    softcap : float or None
+        Cap c, which limits scores to the range from -c to c.
+    bias : array, ALiBi, Relative or None
+        Numbers added to the scores. An array has a shape that broadcasts to `(*B, H, T, S)`.
+    score_mod : function or None
+        Function of (scores, b, h, q_idx, k_idx) that returns the new scores, as in PyTorch's FlexAttention. `b` counts
+        batch entries in C order. The indices are integer arrays `(t, 1)` and `(s,)` of the inputs' library.
+    heads : tuple of int
+        Shape of the heads, `(*B, H)`.
+    n_queries : int
+        T, from which the index into the table of a `Relative` follows.
+    captured : CapturedSums or None
+        Where the backward pass adds the gradients of tensors that `score_mod` captures.
+    """
+
+    softcap: float | None = None
+    bias: Array | ALiBi | Relative | None = None
+    score_mod: ScoreMod | None = None
+    heads: tuple[int, ...] = ()
+    n_queries: int = 0
+    captured: CapturedSums | None = None
+
+    __reduce__ = reduce_compactly
+
+    @classmethod
+    def of(
+        cls,
+        problem: AttentionProblem,
+        like: Array,
+        softcap: float | None = None,
+        bias: Array | ALiBi | Relative | None = None,
+        score_mod: Any = None,
+        of_tensors: bool = False,
+    ) -> Self | None:
+        """Check these options of `cqs.attention`; return None if none of them is given.
+
+        Parameters
+        ----------
+        problem : AttentionProblem
+            Problem whose scores are changed.
+        like : array
+            Array whose library and device `bias` must share.
+        softcap, bias, score_mod
+            As in `Scores`.
+        of_tensors : bool
+            Whether `score_mod` gets tensors of PyTorch even if it would work with `like`.
+
+        Raises
+        ------
+        OptionError, ShapeError, DTypeError, BackendError
+            If an argument is invalid.
+        """
+        if softcap is None and bias is None and score_mod is None:
+            return None
+        if softcap is not None:
+            _check_softcap(softcap)
+            softcap = min(max(softcap, _LEAST_CAP), _MOST_CAP)
+        if isinstance(bias, ALiBi):
+            if len(bias.slopes) != problem.n_heads:
+                rule, got = f"have a slope for each of the {problem.n_heads} heads", f"{len(bias.slopes)}"
+                raise ShapeError.of("bias", rule, got, "see ALiBi.standard")
+            check_broadcast("offset", bias.offset, problem.batch)
+        elif bias is not None:
+            check_bias(bias, like, problem)
+        if isinstance(bias, ALiBi | Relative) and not problem.mask.is_aligned:
+            rule = "not depend on distances if documents begin at other positions among the keys"
+            remedy = "give the distances within each document as `score_mod`"
+            raise OptionError.of("bias", rule, type(bias).__name__, remedy)
+        if score_mod is not None:
+            score_mod = checked_score_mod(score_mod, like, problem, of_tensors)
+        leaves = leaves_of(score_mod)
+        captured = CapturedSums(leaves) if leaves else None
+        return cls(softcap, bias, score_mod, (*problem.batch, problem.n_heads), problem.n_queries, captured)
+
+    @property
+    def lead(self) -> tuple[int, ...]:
+        """Shape of the leading axes in which the changes differ, which broadcasts to `(*B, H)`."""
+        if self.score_mod is not None:
+            return self.heads
+        if isinstance(self.bias, ALiBi):
+            return (*shape_of(self.bias.offset), len(self.bias.slopes))
+        return () if self.bias is None else lead_of(self.bias)
+
+    def at(self, index: tuple[int, ...]) -> "Scores":
+        """Return the changes for one batch entry and head, an index into `(*B, H)`."""
+        bias, score_mod = self.bias, self.score_mod
+        if isinstance(bias, ALiBi):
+            bias = ALiBi([bias.slopes[index[-1] if len(bias.slopes) > 1 else 0]], entry(bias.offset, index[:-1]))
+        elif bias is not None:
+            lead = lead_of(bias)
+            indices = index[len(index) - len(lead) :]
+            place = (*(i if n > 1 else 0 for i, n in zip(indices, lead, strict=True)), ...)
+            bias = with_numbers(bias, numbers_of(bias)[place])
+        if score_mod is not None:
+            *batch, h = index
+            b = int(np.ravel_multi_index(batch, self.heads[:-1])) if batch else 0
+            score_mod = partial(of_head, score_mod, b, h)
+        captured = None if self.captured is None else replace(self.captured, head=index)
+        return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
+
+    def of_task(self) -> "Scores":
+        """Return the same changes, with new sums for the gradients of captured tensors."""
+        return self if self.captured is None else replace(self, captured=CapturedSums(self.captured.leaves))
+
+    def distances(self, queries: range, keys: range) -> slice:
+        """Return the part of a `Relative` table for some queries and keys, from the last query and the first key on."""
+        first = self.n_queries - queries.stop + keys.start
+        return slice(first, first + len(queries) + len(keys) - 1)
+
+    def vjp(self, xp: Namespace, scores: Array, queries: range, keys: range) -> VJP:
+        """Apply `score_mod` to scaled scores `(t, s)` of one head, and return its vector-Jacobian product."""
+        assert self.score_mod is not None
+        unmodified = replace(self, score_mod=None).apply(xp, scores, queries, keys)
+        q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
+        k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
+        leaves = () if self.captured is None else self.captured.leaves
+        return vjp_of(self.score_mod, unmodified, q_idx, k_idx, leaves)
+
+    def apply(self, xp: Namespace, scores: Array, queries: range, keys: range) -> Array:
+        """Return the new scores `(..., t, s)` of some queries and keys. The changes must be the same for all heads."""
+        if self.softcap is not None:
+            scores = xp.tanh(scores / self.softcap) * self.softcap
+        q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
+        k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
+        if isinstance(self.bias, ALiBi):
+            # positions are relative to the first key, so that they lose fewer digits in the scores' dtype
+            from_first = xp.astype(q_idx + (self.bias.single_offset - keys.start), scores.dtype)
+            distances = xp.abs(from_first - xp.astype(k_idx - keys.start, scores.dtype))
+            # 8 bits of the slope times a distance below 65,536 are exact, so a large score is rounded only once
+            mantissa, exponent = math.frexp(slope := self.bias.slopes[0])
+            short = math.ldexp(int(mantissa * 256), exponent - 8)
+            scores = scores - (slope - short) * distances
+            distances *= short
+            scores -= distances
+        elif isinstance(self.bias, Relative):
+            table = xp.asarray(self.bias.table[..., self.distances(queries, keys)], device=scores.device)
+            places = xp.reshape(k_idx - q_idx + (queries.stop - 1 - keys.start), (-1,))
+            block = xp.reshape(xp.take(xp.reshape(table, (-1,)), places, axis=0), scores.shape[-2:])
+            scores = scores + xp.astype(block, scores.dtype)
+        elif self.bias is not None:
+            T, S = self.bias.shape[-2:]
+            rows = slice(queries.start, queries.stop) if T > 1 else slice(None)
+            columns = slice(keys.start, keys.stop) if S > 1 else slice(None)
+            block = self.bias[..., rows, columns]
+            block = xp.reshape(xp.asarray(block, device=scores.device), block.shape[-2:])
+            scores = scores + xp.astype(block, scores.dtype)
+        if self.score_mod is not None:
+            scores = xp.astype(self.score_mod(scores, q_idx, k_idx), scores.dtype)  # type: ignore[call-arg, misc]
+        return scores
+
+
+def _check_softcap(softcap: Any) -> None:
+    try:
+        is_right = not isinstance(softcap, bool | str) and 0 < float(softcap) < math.inf
+    except (TypeError, ValueError, OverflowError):
+        is_right = False
+    if not is_right:
+        raise OptionError.of("softcap", "be a finite number greater than 0", repr(softcap), "leave it out for no cap")
