@@ -116,7 +116,10 @@ _ELSEWHERE = {
     "return_attn_probs": "`return_lse=True` returns the log-sum-exp, and `cqs.attention_map` sums of weights",
     "return_aux": "write `return_lse=True`",
     "s_aux": "it is called `sink_logits` here",
-    "sink_logits": "`lse` includes them, and `cqs.backward.sink_logits_backward` returns their gradient",
+    "sink_logits": (
+        "give them to `cqs.attention`, whose `lse` then includes them. `cqs.backward.sink_logits_backward` returns "
+        "their gradient"
+    ),
     "sm_scale": "it is called `scale` here",
     "softmax_scale": "it is called `scale` here",
     **dict.fromkeys(

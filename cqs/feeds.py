@@ -21,7 +21,7 @@ Loaded = Array | KeyChunk
 
 
 class Feed(Protocol):
-    """Supplier of the queries and keys of a task, in the order of `cqs.schedule.reads`."""
+    """Supplier of the queries and keys of a task, in the order of `cqs.schedule.task.reads`."""
 
     def take(self, read: Read, task: int) -> Loaded:
         """Return the requested queries, or keys and values as a `KeyChunk`."""

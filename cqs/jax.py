@@ -1,7 +1,6 @@
 """Attention that JAX can trace, differentiate and vectorise. This library computes it in main memory."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import fields
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple, Never
 
@@ -13,7 +12,8 @@ from cqs.backend.arrays import is_of_jax
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.checks import broadcasts, true_or_false
 from cqs.errors import BackendError, CQSError, OptionError, ShapeError, refuse_unknown
-from cqs.masks import And, Causal, Dense, Mask, Not, Or, Predicate
+from cqs.masks import And, Causal, Dense, Mask, Predicate
+from cqs.masks.algebra import operands_of
 from cqs.masks.arbitrary import is_traced
 from cqs.masks.conversion import as_mask
 from cqs.masks.samples import sample_of
@@ -100,7 +100,7 @@ def attention(
     full = {"mask": (*heads, T, S), "bias": (*heads, T, S), "table": (*heads, T + S - 1), "sink_logits": heads}
     masks: dict[str, Array] = {}
     rule = _without_arrays(mask, masks)
-    if masks and not isinstance(mask, Mask) and is_causal is True:
+    if (masks or isinstance(rule, Dense)) and not isinstance(mask, Mask) and is_causal is True:
         rule, is_causal = _Combined(And, (Causal(), rule)), False
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "strategy": strategy, "mask": rule,
@@ -145,16 +145,16 @@ def _number(name: str, x: Any, remedy: str) -> Any:
 
 def _without_arrays(mask: Any, arrays: dict[str, Array]) -> Any:
     """Move the arrays of a mask to `arrays`, and put their names in their places. Memory maps stay."""
+    if isinstance(mask, np.memmap):
+        return Dense(mask)
     if isinstance(mask, Dense) and not isinstance(mask.array, np.memmap):
         mask = mask.array
     if is_of_jax(mask) or isinstance(mask, np.ndarray):
         name = f"mask {len(arrays)}"
         arrays[name] = mask
         return name
-    if not isinstance(mask, And | Or | Not):
-        return mask
     n_before = len(arrays)
-    parts = [_without_arrays(getattr(mask, field.name), arrays) for field in fields(mask)]
+    parts = [_without_arrays(part, arrays) for part in operands_of(mask)]
     return _Combined(type(mask), tuple(parts)) if len(arrays) > n_before else mask
 
 
@@ -172,8 +172,7 @@ def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
     if isinstance(rule, Predicate):
         sizes = problem.n_heads, problem.n_queries, problem.n_keys
         return (sample_of(rule.bind(problem.batch, *sizes), (*problem.batch, sizes[0]), *sizes[1:]),)
-    parts = [getattr(rule, field.name) for field in fields(rule)] if isinstance(rule, And | Or | Not) else ()
-    parts = rule.parts if isinstance(rule, _Combined) else parts
+    parts = rule.parts if isinstance(rule, _Combined) else operands_of(rule)
     return tuple(sample for part in parts for sample in _samples(part, problem))
 
 

@@ -8,7 +8,8 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from cqs.errors import OptionError
-from cqs.masks import And, Dense, Mask, Not, Or
+from cqs.masks import Dense, Mask
+from cqs.masks.algebra import operands_of
 from cqs.masks.runs import in_both, merged
 from cqs.pickling import needed_at
 from cqs.problem import AttentionProblem
@@ -60,10 +61,8 @@ def _is_of_pairs(x: object) -> bool:
 
 
 def _of_mask(mask: Mask, task: Task) -> Mask:
-    if isinstance(mask, And | Or):
-        return type(mask)(_of_mask(mask.left, task), _of_mask(mask.right, task))
-    if isinstance(mask, Not):
-        return Not(_of_mask(mask.mask, task))
+    if parts := operands_of(mask):
+        return type(mask)(*(_of_mask(part, task) for part in parts))
     if type(mask) is Dense and _is_of_pairs(mask.array):
         return Dense(_of_array(mask.array, task, None))  # kernels classify rectangles for all heads together
     return mask

@@ -12,8 +12,8 @@ import numpy as np
 
 from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
-from cqs.masks import And, Causal, Documents, Mask, NoMask, Not, Or, is_json, mask_from_dict
-from cqs.masks.algebra import outline_of
+from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
+from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.conversion import as_mask
 from cqs.types import Array, DType
 from cqs.units import shortened
@@ -222,8 +222,7 @@ class AttentionProblem:
 def _described(mask: Mask) -> str:
     if is_json(mask):
         return repr(mask)
-    parts = (mask.left, mask.right) if isinstance(mask, And | Or) else (mask.mask,) if isinstance(mask, Not) else ()
-    return f"{type(mask).__name__}({', '.join(map(_described, parts)) or '...'})"
+    return f"{type(mask).__name__}({', '.join(map(_described, operands_of(mask))) or '...'})"
 
 
 def _checked_shape(name: str, array: Array) -> tuple[int, ...]:
@@ -324,6 +323,8 @@ def _checked_mask(mask: Mask | Array | None, is_causal: bool) -> Mask:
         remedy = "join them, as in `mask=SlidingWindow(9) & Causal()` or `Dense(array) & Causal()`, and leave it out"
         if isinstance(mask, Documents):
             remedy = "give `is_causal=True` to `Documents`, and leave it out here"
-        got = repr(mask) if isinstance(mask, Mask) else f"a {type(mask).__name__}"
+        got = f"a {type(mask).__name__}"
+        if isinstance(mask, Mask):
+            got = "a combination of masks" if operands_of(mask) else repr(mask)
         raise OptionError.of("mask", "be left out when `is_causal=True`", got, remedy)
     return as_mask("mask", mask)

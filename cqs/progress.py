@@ -207,9 +207,16 @@ def _area(task: Task) -> int:
 
 @contextmanager
 def run_bar(*, is_lasting: bool = False, is_quiet: bool = False) -> Iterator[RunBar]:
-    """Show a bar for one call of `cqs.attention` on stderr inside the `with` block; see `progress_bar`.
+    """Show a bar for one call of `cqs.attention` on stderr inside the `with` block.
 
     If stderr is not a terminal, one line per minute is written instead.
+
+    Parameters
+    ----------
+    is_lasting : bool
+        Whether to keep the finished bar on the screen, and to write it even if stderr is not a terminal.
+    is_quiet : bool
+        Whether to show nothing.
     """
     from rich.progress import BarColumn, TaskProgressColumn, TextColumn
 
@@ -232,10 +239,8 @@ def run_bar(*, is_lasting: bool = False, is_quiet: bool = False) -> Iterator[Run
 
 
 @contextmanager
-def progress_bar(
-    label: str, total: int | None = None, *, is_lasting: bool = False, is_quiet: bool = False
-) -> Iterator[Callable[[int, int], None]]:
-    """Show a bar on stderr inside the `with` block; yield the function (done, total) that updates it.
+def progress_bar(label: str, total: int | None = None) -> Iterator[Callable[[int, int], None]]:
+    """Show a bar inside the `with` block if stderr is a terminal; yield the function (done, total) that updates it.
 
     Parameters
     ----------
@@ -243,22 +248,17 @@ def progress_bar(
         Text before the bar.
     total : int, optional
         Total count, if it is known before the first update.
-    is_lasting : bool
-        Whether to keep the finished bar on the screen, and to write it even if stderr is not a terminal. By default the
-        bar is erased, and only shown in a terminal.
-    is_quiet : bool
-        Whether to show nothing.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
 
     time = TimeRemainingColumn(elapsed_when_finished=True)
-    with _bar((TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), time), is_lasting, is_quiet) as bar:
+    with _bar((TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), time)) as bar:
         row = bar.add_task(label, total=total)
         yield lambda done, total: bar.update(row, completed=done, total=total)
 
 
 @contextmanager
-def _bar(columns: tuple[Any, ...], is_lasting: bool, is_quiet: bool) -> Iterator[Any]:
+def _bar(columns: tuple[Any, ...], is_lasting: bool = False, is_quiet: bool = False) -> Iterator[Any]:
     from rich.console import Console
     from rich.progress import Progress as Bar
 

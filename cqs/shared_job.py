@@ -48,7 +48,8 @@ def work(
 
     This way, several machines that share a file system can divide a call between them. Each of them computes some of
     the tasks, in any order and in one or more calls. At the end, one machine calls `cqs.attention` with the same
-    arguments and `job`. It merges the stored results, and computes those that are still missing.
+    arguments and `job`. It merges the stored results, and computes those that are still missing. Only that call takes
+    `out`, `return_lse` and `sink_logits`.
 
     Parameters
     ----------

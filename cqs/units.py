@@ -6,7 +6,7 @@ import re
 from cqs.checks import as_index
 from cqs.errors import OptionError
 
-__all__ = ["format_bytes", "format_count", "format_seconds", "parse_bytes", "plural", "shortened"]
+__all__ = ["format_bytes", "format_bytes_up", "format_count", "format_seconds", "parse_bytes", "plural", "shortened"]
 
 _UNITS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _DURATIONS = {  # seconds, and the number from which on the next unit is used
@@ -47,6 +47,14 @@ def format_bytes(n_bytes: float) -> str:
             return f"{number} {unit}"
         n_bytes /= 1024
     raise AssertionError("unreachable")
+
+
+def format_bytes_up(n_bytes: int) -> str:
+    """Format a byte count, rounded up, so that parsing the text gives at least `n_bytes`."""
+    for unit, scale in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if n_bytes >= scale:
+            return f"{-(-n_bytes * 10 // scale) / 10:.1f} {unit}"
+    return f"{n_bytes} B"
 
 
 def format_count(n: float) -> str:

@@ -215,3 +215,16 @@ def test_the_keys_of_a_single_query_are_cut_too() -> None:
         found = cqs.attention_backward(out, q, k, v, out, lse, memory=6 * MIB, into=into)
         assert tracemalloc.get_traced_memory()[1] <= 6 * MIB < k.nbytes
     assert_exact_gradients(found, out, q, k, v)
+
+
+def test_gradients_of_files_that_the_machine_cannot_hold_ask_for_a_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q, k = np.ones((1, 1, 64), np.float32), np.ones((1, 50_000, 64), np.float32)
+    out, lse = cqs.attention(q, k, k, return_lse=True)
+    np.save(path := tmp_path / "k.npy", k)
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 64 * MIB)
+    monkeypatch.setattr("cqs.call._LARGE", 0)
+    with pytest.raises(BudgetError, match=r"`memory` must be given.*write `memory='32.0 MiB'`"):
+        cqs.attention_backward(q, q, path, path, out, lse, workers=1)
+    assert cqs.attention_backward(q, q, path, path, out, lse, memory="32.0 MiB").dv.sum() == pytest.approx(64, rel=1e-4)

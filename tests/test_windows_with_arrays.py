@@ -1,5 +1,7 @@
 """A window that is intersected with an array or a function costs what the window costs, however long the sequence."""
 
+from functools import reduce
+from operator import and_
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -11,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, Random, SlidingWindow
+from cqs.errors import OptionError
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Predicate, Random, Sinks, SlidingWindow
 from cqs.sources import ShapeInput
 from cqs.testing import assert_exact
 
@@ -70,3 +73,19 @@ def test_entries_that_are_counted_together_have_the_sum_of_their_counts(numbers:
     of_keys = sum(mask.at((b, 0)).block(rows, cols).sum(axis=0) for b in range(3))
     assert mask.counts_before(rows, cols, cuts).tolist() == [0, *np.cumsum(of_keys)]
     assert mask.count(rows, cols) == of_keys.sum()
+
+
+def test_a_union_with_sinks_is_planned_like_its_outline() -> None:
+    x, function = (8, N, 64), Predicate(lambda b, h, i, j: j % 3 > 0)
+    outline, mask = SlidingWindow(128) | Sinks(4), (SlidingWindow(128) & function) | Sinks(4)
+    assert len({cqs.plan(x, x, x, mask=one).problem.most_flops for one in (outline, mask)}) == 1
+    anywhere = cqs.plan(x, x, x, mask=SlidingWindow(128) | function).problem
+    assert anywhere.most_flops == cqs.plan(x, x, x).problem.most_flops
+
+
+def test_a_long_chain_with_a_function_has_an_outline() -> None:
+    chain = reduce(and_, [SlidingWindow(n) for n in range(9, 1209)]) & Predicate(lambda b, h, i, j: j % 3 > 0)
+    x = X[:, :40]
+    assert len({cqs.plan(x, x, x, mask=one).problem.most_flops for one in (chain, SlidingWindow(9))}) == 1
+    with pytest.raises(OptionError, match="must be left out when `is_causal=True`, got a combination of masks"):
+        cqs.plan(x, x, x, mask=chain, is_causal=True)

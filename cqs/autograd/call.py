@@ -106,7 +106,7 @@ def attention(
 
     Raises
     ------
-    ShapeError, DTypeError, OptionError, BackendError, QuorumError
+    ShapeError, DTypeError, OptionError, BackendError, QuorumError, BudgetError
         In the cases in which `cqs.attention` raises them, or if q, k, v or `sink_logits` are not tensors.
 
     Notes

@@ -6,7 +6,6 @@ from cqs.backward.call import attention_backward
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import differentiate_heads
 from cqs.backward.kernel import differentiate
-from cqs.backward.numba import differentiate_compiled
 from cqs.backward.sink_logits import sink_logits_backward
 from cqs.backward.source import GradientSource
 from cqs.backward.worker import GradientResult, GradientWorker
@@ -21,7 +20,6 @@ __all__ = [
     "GradientsWithBias",
     "attention_backward",
     "differentiate",
-    "differentiate_compiled",
     "differentiate_heads",
     "sink_logits_backward",
 ]

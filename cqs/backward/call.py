@@ -25,17 +25,17 @@ from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
 from cqs.checks import check_inputs, check_listener, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
-from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, refuse_unknown
+from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.kernels.numba.modules import missing
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Plan, Scheduler, Setting
-from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
-from cqs.second_pass.budget import budget_beside, fastest_within
+from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
+from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
 from cqs.types import Array, InputLike, Namespace
@@ -202,10 +202,10 @@ def attention_backward(
     refuse_unknown(attention_backward, unknown)
     check_listener("on_event", on_event)
     check_inputs(dout=dout, q=q, k=k, v=v, out=out)
-    check_places(dout=dout, q=q, k=k, v=v, out=out)
+    check_places(dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse)
     check_names(kernel=kernel, strategy=strategy)
-    dout, q, k, v, out, lse, dlse, numbers = without_gradients(
-        dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias)
+    dout, q, k, v, out, lse, dlse, numbers, scale, softcap = without_gradients(
+        dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias), scale=scale, softcap=softcap
     )
     is_asked = _is_dbias_asked(return_dbias, bias)
     runner = as_engine(engine, q)
@@ -286,11 +286,12 @@ def _plan(
     problem: AttentionProblem, scheduler: Scheduler, read: dict[str, Input], bias: BiasShape | None, has_rest: bool
 ) -> Plan:
     """Return the plan; see `fastest_within` and `BackwardCandidate` for the arguments."""
+    make = partial(BackwardCandidate, bias=bias, has_rest=has_rest)
     if scheduler.memory is not None:
-        return fastest_within(partial(BackwardCandidate, bias=bias, has_rest=has_rest), problem, scheduler, read).plan()
+        return fastest_within(make, problem, scheduler, read).plan()
     if bias is not None:  # each block of heads would return all of a bias that they share, and a strategy makes none
         scheduler = replace(scheduler, strategy=scheduler.strategies_for(problem)[0])
-    return cached_plan(scheduler, problem)
+    return plan_without_budget(make, problem, scheduler, read)
 
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:
@@ -301,17 +302,12 @@ def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any
 
 def _check_forward(problem: AttentionProblem, like: Array, opened: dict[str, Input], lse: Array) -> None:
     """Check that output, output gradient and log-sum-exp match the problem."""
-    if not hasattr(lse, "shape") or not hasattr(lse, "dtype"):
-        rule, remedy = "be an array", "take it from `cqs.attention(..., return_lse=True)`"
-        raise BackendError.of("lse", rule, type(lse).__name__, remedy)
     allowed = sorted({problem.dtype, problem.accumulator_dtype})
-    for name, x, shape, dtypes in (
-        ("dout", opened["dout"], problem.out_shape, allowed),
-        ("out", opened["out"], problem.out_shape, allowed),
-        ("lse", lse, problem.lse_shape, [problem.accumulator_dtype]),
-    ):
-        if tuple(x.shape) != shape:
-            raise ShapeError.of(name, f"have shape {shape}", tuple(x.shape), "give what `cqs.attention` returned")
-        if dtype_name(x) not in dtypes:
-            raise DTypeError.of(name, f"be of type {' or '.join(dtypes)}", dtype_name(x), "convert it first")
-    namespace_of(q=like, **{name: like_of(x) for name, x in opened.items()}, lse=lse)
+    for name, x in opened.items():
+        if tuple(x.shape) != problem.out_shape:
+            remedy = "give what `cqs.attention` returned"
+            raise ShapeError.of(name, f"have shape {problem.out_shape}", tuple(x.shape), remedy)
+        if dtype_name(x) not in allowed:
+            raise DTypeError.of(name, f"be of type {' or '.join(allowed)}", dtype_name(x), "convert it first")
+    namespace_of(q=like, **{name: like_of(x) for name, x in opened.items()})
+    check_lse(lse, problem, like)

@@ -92,7 +92,7 @@ class Attend(Protocol):
             it.
         block_bytes : int
             Approximate size of a block of scores in bytes, for kernels that work in blocks. It determines the order of
-            summation. See `cqs.schedule.scratch_bytes` for the memory that a call needs.
+            summation. `cqs.schedule.scratch` has the memory that a call needs.
 
         Returns
         -------

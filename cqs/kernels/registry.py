@@ -19,7 +19,7 @@ __all__ = ["KERNELS", "Kernel", "choose_kernel", "merge_for"]
 
 @dataclass(frozen=True, slots=True)
 class Kernel:
-    """One row of the table.
+    """A kernel and what it supports. `cqs.kernels.KERNELS` is the dictionary of all kernels by their names.
 
     Parameters
     ----------

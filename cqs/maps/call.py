@@ -11,21 +11,20 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import untraced
-from cqs.call import check_memory
-from cqs.checks import check_inputs, check_listener, check_places
+from cqs.checks import check_inputs, check_listener, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
-from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
+from cqs.errors import refuse_unknown
 from cqs.events import Emit
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.budget import BinSizes, MapCandidate
 from cqs.maps.worker import MapWorker
 from cqs.masks import Mask
-from cqs.problem import AttentionProblem, dtype_name
+from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
-from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.second_pass.budget import budget_beside, fastest_within
+from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
+from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_input
 from cqs.types import Array, InputLike
@@ -119,8 +118,9 @@ def attention_map(
     check_listener("on_event", on_event)
     check_inputs(q=q, k=k)
     check_places(q=q, k=k, lse=lse)
-    q, k, lse, numbers, sink_logits = without_gradients(
-        q=q, k=k, lse=lse, bias=numbers_of(bias), sink_logits=sink_logits
+    check_names(strategy=strategy)
+    q, k, lse, numbers, sink_logits, scale, softcap = without_gradients(
+        q=q, k=k, lse=lse, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap
     )
     runner = as_engine(engine, q)
     rule: dict[str, Any] = {"mask": mask, "is_causal": is_causal, "scale": scale}
@@ -140,7 +140,7 @@ def attention_map(
         if sink_logits is not None:
             checked_sink_logits(sink_logits, problem, like)
         if lse is not None:
-            _check_lse(problem, like, lse)
+            check_lse(lse, problem, like)
         setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
         scheduler = Scheduler(workers, strategy, memory, setting)
         planning = partial(_plan, problem, scheduler, inputs, bins, computes_lse=lse is None)
@@ -178,22 +178,6 @@ def _plan(
     rows, columns = map(BinSizes.of, bins)
     make = partial(MapCandidate, rows=rows, columns=columns, computes_lse=computes_lse, has_rest=has_rest)
     if scheduler.memory is None:
-        plan = cached_plan(scheduler, problem)
-        if not plan.setting.executor_workers and any(x.is_staged for x in inputs.values()):
-            usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
-            check_memory(problem, usual.projected_bytes)
-        return plan, 0
+        return plan_without_budget(make, problem, scheduler, inputs), 0
     best = fastest_within(make, problem, scheduler, inputs)
     return best.plan(), best.bins_bytes + best.lse_bytes * has_rest
-
-
-def _check_lse(problem: AttentionProblem, like: Array, lse: Array) -> None:
-    if not hasattr(lse, "shape") or not hasattr(lse, "dtype"):
-        rule, remedy = "be an array", "take it from `cqs.attention(..., return_lse=True)`, or leave it out"
-        raise BackendError.of("lse", rule, type(lse).__name__, remedy)
-    if tuple(lse.shape) != problem.lse_shape:
-        remedy = "give what `cqs.attention` returned"
-        raise ShapeError.of("lse", f"have shape {problem.lse_shape}", tuple(lse.shape), remedy)
-    if dtype_name(lse) != problem.accumulator_dtype:
-        raise DTypeError.of("lse", f"be of type {problem.accumulator_dtype}", dtype_name(lse), "convert it first")
-    namespace_of(q=like, lse=lse)

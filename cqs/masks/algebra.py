@@ -17,7 +17,7 @@ from cqs.masks.padding import KeyLengths
 from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Not", "Or", "outline_of"]
+__all__ = ["And", "Not", "Or", "intersection", "operands_of", "outline_of"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
@@ -349,9 +349,23 @@ class Not(Mask):
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
 
 
+def operands_of(mask: object) -> tuple[Mask, ...]:
+    """Return what `&`, `|` or `~` has made a mask of, which are the arguments of its class; else ()."""
+    return (mask.left, mask.right) if isinstance(mask, _Pair) else (mask.mask,) if isinstance(mask, Not) else ()
+
+
+def intersection(masks: Sequence[Mask]) -> Mask:
+    """Return the intersection of any number of masks."""
+    return And._of_all(masks) if len(masks) > 1 else masks[0] if masks else NoMask()
+
+
 def outline_of(mask: Mask) -> Mask:
     """Return a mask with edges that shows all that a mask shows: the window of `window & array`, for example."""
     if mask.has_edges:
         return mask
-    parts = [part for part in mask.parts() if part.has_edges] if isinstance(mask, And) else []
-    return reduce(And, parts) if parts else NoMask()
+    if not isinstance(mask, _Pair):
+        return NoMask()
+    outlines = [outline_of(part) for part in mask.parts()]
+    if isinstance(mask, And):
+        return intersection([part for part in outlines if not part.hides_nothing])
+    return NoMask() if any(part.hides_nothing for part in outlines) else Or._of_all(outlines)

@@ -277,7 +277,7 @@ class Mask(ABC):
             yield part.start, reduce(or_, (self.block(*block).any(axis=0) for block in blocks))
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the mask as plain JSON values, which `mask_from_dict` reads."""
+        """Return kind and fields. Without arrays and functions, they are JSON values that `mask_from_dict` reads."""
         values: dict[str, Any] = {"kind": type(self).__name__}
         for attribute in fields(self):  # type: ignore[arg-type]  # each mask is a dataclass
             value = getattr(self, attribute.name)

@@ -22,7 +22,7 @@ from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, longest_axis
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.traffic import TaskReads, estimated_reads
-from cqs.units import format_bytes, plural
+from cqs.units import format_bytes, format_bytes_up, plural
 
 __all__ = [
     "MOST_WORKERS",
@@ -30,7 +30,6 @@ __all__ = [
     "HeadChoice",
     "best_within",
     "cover_size",
-    "format_bytes_up",
     "head_choices",
     "of_complete_rows",
     "settings_within",
@@ -343,7 +342,7 @@ def too_small(
     if 2 * setting.cached_bytes > least_bytes:
         remedies.append(f"open files with a smaller `rdcc_nbytes`: HDF5 keeps {format_bytes(setting.cached_bytes)}")
     if setting.output == "new" and not setting.devices:
-        remedies.append("give `out=` an array or a file, which does not count")
+        remedies.append("give `cqs.attention` an array or a file as `out=`, which does not count")
     error = BudgetError.of("memory", rule, format_bytes(setting.memory), ", or ".join(remedies))
     error.least_bytes = least_bytes
     return error
@@ -361,11 +360,3 @@ def _spread(choices: Sequence[int]) -> Sequence[int]:
         return choices
     indices = {min(int(1.3**n), len(choices)) - 1 for n in range(64)}
     return [choices[i] for i in sorted(indices) if i >= 0]
-
-
-def format_bytes_up(n_bytes: int) -> str:
-    """Format a byte count, rounded up, so that parsing the text gives at least `n_bytes`."""
-    for unit, scale in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if n_bytes >= scale:
-            return f"{-(-n_bytes * 10 // scale) / 10:.1f} {unit}"
-    return f"{n_bytes} B"

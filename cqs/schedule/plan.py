@@ -154,7 +154,14 @@ class Plan(Projection):
         return self.problem.n_batch_heads if task.heads is None else prod(task.heads.shape)
 
     def to_json(self) -> str:
-        """Return the plan as JSON. The tasks are not stored, as they follow from the other values."""
+        """Return the plan as JSON. The tasks are not stored, as they follow from the other values.
+
+        Raises
+        ------
+        OptionError
+            If the mask holds an array or a function, as `Dense`, `Blocks`, `Ranges` and `Predicate` do. Such a plan can
+            be pickled.
+        """
         values = {"format": _FORMAT} | self.cut.to_dict()
         return json.dumps(values | {"setting": asdict(self.setting), "problem": self.problem.to_dict()})
 

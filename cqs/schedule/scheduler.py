@@ -9,14 +9,14 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
-from cqs.schedule.budget import Candidate, best_within, format_bytes_up, of_complete_rows, settings_within, too_small
+from cqs.schedule.budget import Candidate, best_within, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
 from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
-from cqs.units import format_bytes, parse_bytes
+from cqs.units import format_bytes, format_bytes_up, parse_bytes
 
 __all__ = ["STRATEGIES", "Scheduler", "default_workers"]
 

@@ -175,11 +175,20 @@ class Task:
     """All tiles that one worker owns. A task depends only on its own groups, and may be run again at any time.
 
     The original paper calls a task a responsibility, and the groups that it holds a material list.
+
+    Parameters
+    ----------
+    index : int
+        Position of the task in its plan.
+    bundles : tuple of Bundle
+        The tiles, grouped into kernel calls.
+    heads : HeadBlock or None
+        The batch entries and heads; None means all.
     """
 
     index: int
     bundles: tuple[Bundle, ...]
-    heads: HeadBlock | None = None  # None means all heads of all batch entries
+    heads: HeadBlock | None = None
 
     def __str__(self) -> str:
         heads = "" if self.heads is None else f", {self.heads}"

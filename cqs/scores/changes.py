@@ -83,7 +83,7 @@ class Scores:
             return None
         if softcap is not None:
             _check_softcap(softcap)
-            softcap = min(max(softcap, _LEAST_CAP), _MOST_CAP)
+            softcap = min(max(float(softcap), _LEAST_CAP), _MOST_CAP)
         if isinstance(bias, ALiBi):
             if len(bias.slopes) != problem.n_heads:
                 rule, got = f"have a slope for each of the {problem.n_heads} heads", f"{len(bias.slopes)}"

@@ -8,6 +8,7 @@ from itertools import product
 from operator import itemgetter
 from typing import TypeVar
 
+from cqs.call import check_memory
 from cqs.errors import BudgetError
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
@@ -16,7 +17,6 @@ from cqs.schedule.budget import (
     MOST_WORKERS,
     HeadChoice,
     cover_size,
-    format_bytes_up,
     head_choices,
     settings_within,
     worker_choices,
@@ -24,13 +24,14 @@ from cqs.schedule.budget import (
 from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.memory import objects_bytes
+from cqs.schedule.plan_cache import cached_plan
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.traffic import estimated_reads
 from cqs.sources import Input, InputSource, cached_bytes
-from cqs.units import format_bytes, parse_bytes, plural
+from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
-__all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within"]
+__all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within", "plan_without_budget"]
 
 SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
@@ -158,6 +159,17 @@ def fastest_within(
     least_bytes, least = min(((c.projected_bytes(), c) for way in ways for c in family(*way)), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy)
+
+
+def plan_without_budget(
+    make: Callable[..., PassCandidate], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+) -> Plan:
+    """Return the plan of attention itself. Raise a `BudgetError` if it reads more from disk than the machine holds."""
+    plan = cached_plan(scheduler, problem)
+    if not plan.setting.executor_workers and any(x.is_staged for x in inputs.values()):
+        usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
+        check_memory(problem, usual.projected_bytes)
+    return plan
 
 
 @contextmanager

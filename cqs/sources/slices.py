@@ -141,7 +141,8 @@ class SliceInput(OnDisk):
         except MemoryError:
             raise
         except Exception as error:  # libraries raise errors of any type
-            raise SourceError(f"`{self.name}` cannot be read: {error or type(error).__name__}; check it") from error
+            reason = str(error) or type(error).__name__
+            raise SourceError(f"`{self.name}` cannot be read: {reason}; check it") from error
         self._check(rows, index, start, stop)
         if np.ma.is_masked(block):
             remedy = "fill them, and hide them by a `mask`"
@@ -169,9 +170,7 @@ class SliceInput(OnDisk):
         if n_rows != stop - start:
             change = f"of {stop - start} rows {n_rows} are there"
             raise SourceError(f"`{self.name}` changed while it was read: {change}; run again when it is complete")
-        bounds = bounds_of(self.shape, index, start, stop)
-        lengths = (len(axis) for axis, i in zip(bounds, index, strict=False) if isinstance(i, slice))
-        due = (*lengths, stop - start, self.shape[-1])
+        due = shape_read(bounds_of(self.shape, index, start, stop), index)
         if rows.shape != due or rows.dtype != self.dtype:
             got = f"{rows.shape} of {rows.dtype} where its `shape` and `dtype` promise {due} of {self.dtype}"
             raise SourceError(f"`{self.name}` returned a slice {got}; convert it, as in `np.asarray(x)`")
@@ -298,7 +297,7 @@ class SliceOutput(OnDisk):
             except MemoryError:
                 raise
             except Exception as error:  # libraries raise errors of any type
-                raise OutputError(f"`out` cannot be written: {error or type(error).__name__}; check it") from error
+                raise OutputError(f"`out` cannot be written: {str(error) or type(error).__name__}; check it") from error
 
     def finish(self) -> Any:
         """Flush the data, mark the array as complete, and return it."""

@@ -222,9 +222,9 @@ class ZarrFileOutput(ZarrOutput):
 
 def _failed(name: str, error: Exception) -> OutputError:
     if not os.path.isabs(name):  # a store elsewhere, which may work the next time
-        reason = f"{error or type(error).__name__}; run again"
+        reason = f"{str(error) or type(error).__name__}; run again"
     else:
-        reason = reason_of(error) if isinstance(error, OSError) else f"{error or type(error).__name__}; check it"
+        reason = reason_of(error) if isinstance(error, OSError) else f"{str(error) or type(error).__name__}; check it"
     return OutputError(f"{name} cannot be written: {reason}")
 
 

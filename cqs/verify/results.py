@@ -11,7 +11,7 @@ __all__ = ["GradientVerification", "Verification", "placed", "together"]
 
 @dataclass(frozen=True, slots=True)
 class Verification(Judgement):
-    """Result of `verify_rows`; see `cqs.oracle.judging.Judgement` for the other attributes.
+    """Result of `verify_rows`; see `cqs.verify.Judgement` for the other attributes.
 
     Parameters
     ----------

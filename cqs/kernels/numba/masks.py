@@ -4,13 +4,13 @@ The rest of the mask, such as a window, then has simple tables. Otherwise each p
 """
 
 from dataclasses import replace
-from functools import reduce
 from math import prod
 
 import numpy as np
 
 from cqs.kernels.region import Region
-from cqs.masks import And, Dense, Mask, NoMask
+from cqs.masks import And, Dense, Mask
+from cqs.masks.algebra import intersection
 from cqs.masks.random_pairs import RandomPairs
 from cqs.scores import Scores
 from cqs.types import Booleans
@@ -36,7 +36,7 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
             rest.append(part)
     if len(rest) == len(parts):
         return region, _NO_KEYS
-    return replace(region, mask=_intersection(rest)), np.logical_not(seen, out=seen)
+    return replace(region, mask=intersection(rest)), np.logical_not(seen, out=seen)
 
 
 def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
@@ -47,7 +47,7 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
     parts = [] if region.mask.has_edges else _parts(region.mask)
     for n, part in enumerate(parts):
         if isinstance(part, RandomPairs):
-            rest = _intersection(parts[:n] + parts[n + 1 :])
+            rest = intersection(parts[:n] + parts[n + 1 :])
             return replace(region, mask=rest, scores=region.scores or Scores()), part
     return region, None
 
@@ -55,7 +55,3 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
 def _parts(mask: Mask) -> list[Mask]:
     """Return the masks that a mask is the intersection of."""
     return [part for part in (mask.parts() if isinstance(mask, And) else [mask]) if not part.hides_nothing]
-
-
-def _intersection(parts: list[Mask]) -> Mask:
-    return reduce(And, parts) if parts else NoMask()

@@ -11,7 +11,8 @@ import numpy as np
 
 from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
-from cqs.masks import And, Blocks, Mask, NoMask, Not, Or
+from cqs.masks import And, Blocks, Mask, NoMask
+from cqs.masks.algebra import operands_of
 from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
 
@@ -132,6 +133,6 @@ def _joined(one: Mask, other: Mask) -> Mask:
 
 def _is_common(mask: Mask) -> bool:
     """Whether a mask consists of block-sparse masks alone."""
-    if isinstance(mask, And | Or):
-        return _is_common(mask.left) and _is_common(mask.right)
-    return _is_common(mask.mask) if isinstance(mask, Not) else isinstance(mask, Blocks) and mask.has_edges
+    if parts := operands_of(mask):
+        return all(map(_is_common, parts))
+    return isinstance(mask, Blocks) and mask.has_edges
