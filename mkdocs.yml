@@ -33,7 +33,8 @@ extra_css:
   - site.css
 
 plugins:
-  - search
+  - search:
+      separator: '[\s\-.,:;()\[\]=]+'  # so that `plan.traffic` is found by "traffic"
 
 markdown_extensions:
   - admonition

@@ -5,7 +5,7 @@
     python docs/build.py --outputs   # run the code blocks of the pages, update the outputs shown there, and stop
 
 Needs `pip install ".[docs]"`. All generated pages go to `build/docs`, from which MkDocs builds the site. `site/lab` has
-JupyterLite, in which the lessons run. It needs a web server: `python -m http.server -d site`.
+JupyterLite, in which the lessons run. That and the search need a web server: `python -m http.server -d site`.
 """
 
 import argparse

@@ -244,7 +244,7 @@ def test_the_reference_covers_every_public_name(name: str) -> None:
     assert f"{{#{anchor}}}" in chapter_page(slugs[path])
 
 
-@pytest.mark.parametrize("module", ["masks", "quorum", "plot", "testing", "trace"])
+@pytest.mark.parametrize("module", ["masks", "quorum", "plot", "testing", "trace", "verify"])
 def test_the_reference_covers_every_name_of_a_module(module: str) -> None:
     known = anchors()
     values = {getattr(cqs, name) for name in cqs.__all__ if getattr(getattr(cqs, name), "__hash__", None)}
@@ -256,8 +256,15 @@ def test_the_reference_covers_every_name_of_a_module(module: str) -> None:
         and callable(getattr(public, name))
         and getattr(public, name) not in values
     ]
-    # these two are used together with `to_dict`
-    assert set(missing) <= {"is_json", "mask_from_dict"}, "add new names to docs/building/reference.py"
+    assert missing == [], "add new names to docs/building/reference.py"
+
+
+def test_members_have_their_real_signatures_and_whole_docstrings() -> None:
+    text = "".join(map(chapter_page, CHAPTERS))
+    assert "`from_segments(ids, *, is_causal=False)`" in text
+    assert "`__call__(q, chunks, *, scale, region=None" in text
+    assert "**lead** (tuple of int or slice, or None)" in text
+    assert "**`projected_bytes`**" in text  # which `Plan` inherits
 
 
 def test_the_navigation_has_every_page(site: dict[str, str]) -> None:

@@ -4,6 +4,8 @@ import doctest
 import importlib
 import inspect
 import pkgutil
+import re
+from pathlib import Path
 from types import FunctionType, ModuleType
 
 import pytest
@@ -83,3 +85,17 @@ def undocumented_members(cls: type) -> list[str]:
     kinds = (FunctionType, property, classmethod, staticmethod)
     members = {name: value for name, value in vars(cls).items() if isinstance(value, kinds)}
     return [name for name, value in members.items() if not name.startswith("_") and not documented(value.__doc__)]
+
+
+def test_every_name_that_the_code_or_the_docs_mention_exists() -> None:
+    root = Path(__file__).parents[1]
+    files = [*root.glob("cqs/**/*.py"), *root.glob("docs/**/*.md"), *root.glob("notebooks/*.py"), *root.glob("*.md")]
+    names = {name for path in files for name in re.findall(r"`(cqs(?:\.\w+)+)[`(]", path.read_text("utf-8"))}
+
+    def exists(name: str) -> bool:
+        try:
+            return name in MODULES or pkgutil.resolve_name(name) is not None
+        except AttributeError:
+            return False
+
+    assert sorted(name for name in names if not exists(name)) == []

@@ -53,6 +53,8 @@ def page_of(name: str, folder: Path, is_run: bool = True) -> str:
             parts += _shown(cell.source, f"{name}, cell {number}", namespace)
             parts += _pictures(f"{name}-{number:02}", folder)
     outputs = "What follows a cell is what it gave." if is_run else "Its cells were not run for this page."
+    if missing(name):
+        outputs += " Its results and figures are shown if the site is built where it can run."
     parts.insert(1, f"*To work through this page, {_ways_to_open(name)}. {outputs}*")
     return "\n\n".join(parts) + "\n"
 

@@ -4,6 +4,8 @@ import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
+from math import inf
+from textwrap import indent
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -31,6 +33,7 @@ import cqs.trace
 import cqs.types
 import cqs.verify
 from building.numpydoc import markdown_of, summary_of
+from cqs.caching import lazy_property
 
 __all__ = ["CHAPTERS", "Chapter", "anchors", "chapter_page", "overview_page"]
 
@@ -83,6 +86,8 @@ CHAPTERS = (
                         "And",
                         "Or",
                         "Not",
+                        "is_json",
+                        "mask_from_dict",
                     )
                 ),
             ),
@@ -109,7 +114,7 @@ CHAPTERS = (
                     for name in ("Singer", "Bose", "Wichmann", "Lift", "Moved", "Product", "best_moves")
                 ),
             ),
-            (None, ("cqs.quorum.obstruction.Obstruction",)),
+            (None, ("cqs.quorum.obstruction.obstruction", "cqs.quorum.obstruction.Obstruction")),
         ),
     ),
     Chapter(
@@ -128,13 +133,8 @@ CHAPTERS = (
                     "cqs.divide",
                 ),
             ),
-            (
-                cqs.schedule,
-                tuple(
-                    f"cqs.schedule.{n}"
-                    for n in ("Group", "Grain", "Setting", "Footprint", "SlotBytes", "Traffic", "Rates")
-                ),
-            ),
+            (cqs.schedule, tuple(f"cqs.schedule.{n}" for n in ("Group", "group", "Bundle", "HeadBlock", "Grain"))),
+            (None, tuple(f"cqs.schedule.{n}" for n in ("Setting", "Footprint", "SlotBytes", "Traffic", "Rates"))),
         ),
     ),
     Chapter(
@@ -147,7 +147,7 @@ CHAPTERS = (
             (None, tuple(f"cqs.kernels.{n}" for n in ("Kernel", "Request", "choose_kernel"))),
             (cqs.engines, ("cqs.engines.Engine", "cqs.engines.LocalEngine", "cqs.engines.ExecutorEngine")),
             (cqs.backward, tuple(f"cqs.backward.{n}" for n in ("Gradients", "GradientsWithBias", "BiasShape"))),
-            (None, tuple(f"cqs.backward.{n}" for n in ("GradientWorker", "GradientAdder"))),
+            (None, tuple(f"cqs.backward.{n}" for n in ("GradientSource", "GradientWorker", "GradientAdder"))),
             (cqs.jobs, tuple(f"cqs.jobs.{name}" for name in ("JobDirectory", "Job", "ResumingEngine"))),
         ),
     ),
@@ -178,8 +178,8 @@ CHAPTERS = (
                 cqs.testing,
                 ("cqs.testing.assert_exact", "cqs.testing.assert_exact_gradients", "cqs.testing.reference_attention"),
             ),
-            (cqs.verify, ("cqs.verify.verify_rows", "cqs.verify.Verification")),
-            (None, ("cqs.verify.verify_gradients", "cqs.verify.GradientVerification")),
+            (cqs.verify, ("cqs.verify.verify_rows", "cqs.verify.verify_gradients", "cqs.verify.Verification")),
+            (None, tuple(f"cqs.verify.{n}" for n in ("GradientVerification", "Judgement", "Deviation"))),
             (cqs.events, tuple(f"cqs.events.{name}" for name in cqs.events.__all__ if name != "Emit")),
             (cqs.trace, tuple(f"cqs.trace.{name}" for name in cqs.trace.__all__)),
             (cqs.plot, tuple(f"cqs.plot.{name}" for name in cqs.plot.__all__)),
@@ -206,7 +206,7 @@ def overview_page() -> str:
     rows = []
     for chapter in CHAPTERS:
         names = [name for _, part_names in chapter.parts for name in part_names]
-        links = ", ".join(f"[`{name.rpartition('.')[2]}`]({chapter.slug}.md#{name})" for name in names)
+        links = ", ".join(f"[`{_label(name)}`]({chapter.slug}.md#{name})" for name in names)
         rows.append(f"| [{chapter.title}]({chapter.slug}.md) | {links} |")
     table = "\n".join(["| chapter | names |", "| --- | --- |", *rows])
     legend = markdown_of(cqs.types.__doc__)
@@ -232,6 +232,16 @@ def chapter_page(chapter: Chapter) -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def _names() -> list[str]:
+    return [name for chapter in CHAPTERS for _, names in chapter.parts for name in names]
+
+
+def _label(name: str) -> str:
+    """Return the last part of a name, or the last two if other names end alike."""
+    *_, module, last = name.split(".")
+    return last if sum(other.endswith(f".{last}") for other in _names()) == 1 else f"{module}.{last}"
+
+
 def _errors() -> list[str]:
     return [f"cqs.errors.{name}" for name in cqs.errors.__all__ if name.endswith("Error") and name != "CQSError"]
 
@@ -247,16 +257,16 @@ def _entry(name: str, mark: str = "###") -> Iterator[str]:
     """Yield the heading, signature, docstring and members of a name. `mark` is that of the heading."""
     value = _value(name)
     yield f"{mark} `{name}` {{#{name}}}"
-    if signature := _signature(name.rpartition(".")[2], value):
+    if signature := _signature(name.rpartition(".")[2], value, width=90):
         yield f"```python\n{signature}\n```"
     yield markdown_of(value.__doc__)
     if inspect.isclass(value):
         members = list(_members(value))
         if members:
-            yield "**Members**\n\n" + "\n".join(members)
+            yield "**Members**\n\n" + "\n\n".join(members)
 
 
-def _signature(name: str, value: Any) -> str | None:
+def _signature(name: str, value: Any, width: float = inf) -> str | None:
     """Return a signature with names and defaults but no types, which are in the docstring; None if there is none."""
     if inspect.isclass(value) and (issubclass(value, Exception | Enum) or getattr(value, "_is_protocol", False)):
         return None
@@ -267,7 +277,7 @@ def _signature(name: str, value: Any) -> str | None:
     words: list[str] = []
     keywords: list[str] = []
     for p in signature.parameters.values():
-        if p.name in ("self", "unknown") or p.name.startswith("_"):
+        if p.name in ("self", "cls", "unknown") or p.name.startswith("_"):
             continue
         if p.kind is p.VAR_KEYWORD:
             words.append(f"**{p.name}")
@@ -276,7 +286,7 @@ def _signature(name: str, value: Any) -> str | None:
         (keywords if p.kind is p.KEYWORD_ONLY else words).append(word)
     words += ["*", *keywords] if keywords else []
     line = f"{name}({', '.join(words)})"
-    if len(line) <= 90:
+    if len(line) <= width:
         return line
     return f"{name}(\n    " + ",\n    ".join(words) + ",\n)"
 
@@ -291,15 +301,22 @@ def _default(value: Any) -> str:
 
 
 def _members(cls: type) -> Iterator[str]:
-    """Yield a line for each public method, property and value that a class itself defines."""
+    """Yield a list item for each public method, property and value of a class."""
     if issubclass(cls, Enum):
         yield from (f"- **`{member.name}`**" for member in cls)
-    for name, value in vars(cls).items():
-        if name.startswith("_"):
-            continue
-        if isinstance(value, property):
-            yield f"- **`{name}`**: {summary_of(value.__doc__)}"
-        elif isinstance(value, FunctionType | classmethod | staticmethod):
-            function = value if isinstance(value, FunctionType) else value.__func__
-            parameters = [p for p in inspect.signature(function).parameters if p not in ("self", "cls")]
-            yield f"- **`{name}({', '.join(parameters)})`**: {summary_of(function.__doc__)}"
+    for name, value in _own_members(cls).items():
+        function = value.__func__ if isinstance(value, classmethod | staticmethod) else value
+        if isinstance(function, FunctionType | property | lazy_property):
+            title = _signature(name, function) if isinstance(function, FunctionType) else name
+            _, _, details = markdown_of(function.__doc__).partition("\n\n")
+            yield f"- **`{title}`**: {summary_of(function.__doc__)}\n\n{indent(details, '    ')}".rstrip()
+
+
+def _own_members(cls: type) -> dict[str, Any]:
+    """Return what a class defines, and what it inherits that no other entry of the reference shows."""
+    entries, members = [_value(name) for name in _names()], dict(vars(cls))
+    bases = [base for base in cls.__mro__[1:] if base.__module__.startswith("cqs.")]
+    shown = {name for base in bases if base in entries for name in vars(base)}
+    for base in bases:
+        members |= {name: value for name, value in vars(base).items() if name not in members and name not in shown}
+    return {name: value for name, value in members.items() if not name.startswith("_") or name == "__call__"}

@@ -96,7 +96,7 @@ def _write_lessons(folder: Path, is_run: bool) -> None:
 def _write_reference(folder: Path) -> None:
     _write(folder / "index.md", overview_page())
     for chapter in CHAPTERS:
-        _write(folder / f"{chapter.slug}.md", chapter_page(chapter))
+        _write(folder / f"{chapter.slug}.md", linked(chapter_page(chapter), f"docs/api/{chapter.slug}.md"))
 
 
 def _write(path: Path, text: str) -> None:
