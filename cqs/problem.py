@@ -258,7 +258,7 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], x: str = "x") -> None:
     q, k, v = shapes["q"], shapes["k"], shapes["v"]
     for name, shape in (("k", k), ("v", v)):
         if shape[:-3] != q[:-3]:
-            remedy = "expand or reshape so that all three agree"
+            remedy = "if entries share it, repeat it without a copy, by `np.broadcast_to` or `Tensor.expand`"
             raise ShapeError.of(name, f"have the batch dimensions of `q`, {q[:-3]}", f"shape {shape}", remedy)
     if q[-1] != k[-1]:
         remedy = "queries and keys share one width; only values may have another"

@@ -283,3 +283,17 @@ def test_a_step_counter_may_be_the_seed(array: Any) -> None:
     outputs = [attention(x, x, x, dropout_p=0.5, seed=seed) for seed in (step, 3)]
     step += 1
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+@pytest.mark.parametrize("is_autocast", [True, False], ids=["autocast", "dropout"])
+def test_keys_that_a_batch_shares_are_converted_once(is_autocast: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    dtype, strides, attend = torch.float32 if is_autocast else torch.bfloat16, [], cqs.api.attention
+    q, k = torch.randn(5, 2, 7, 8, dtype=dtype), torch.randn(1, 2, 30, 8, dtype=dtype).expand(5, -1, -1, -1)
+    options = {} if is_autocast else {"dropout_p": 0.5, "seed": 1}
+    with torch.autocast("cpu", torch.bfloat16, enabled=is_autocast):
+        due = cqs.autograd.attention(q, k.contiguous(), k.contiguous(), **options)
+        monkeypatch.setattr(
+            cqs.api, "attention", lambda q, k, v, **x: strides.append(k.stride(0)) or attend(q, k, v, **x)
+        )
+        torch.testing.assert_close(cqs.autograd.attention(q, k, k, **options), due)
+    assert set(strides) == {0}

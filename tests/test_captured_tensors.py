@@ -9,7 +9,8 @@ import pytest
 
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.masks import Causal, KeyLengths
+from cqs.masks import Causal, KeyLengths, Predicate
+from cqs.scores.score_mod_gradients import CapturedSums
 
 torch = pytest.importorskip("torch")
 
@@ -255,3 +256,38 @@ def test_a_dual_tensor_is_refused() -> None:
         factor = forward_ad.make_dual(torch.ones(()), torch.ones(()))
         with pytest.raises(OptionError, match="reverse mode"):
             attention(x, x, x, score_mod=lambda score, b, h, i, j: score * factor)
+
+
+@pytest.mark.parametrize("n_heads", [1, 6])
+def test_few_heads_at_a_time_hold_gradients_of_a_table(n_heads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    x, table, dout = torch.randn(3, 11, n_heads, 20, 20)
+    shared, held, add = torch.randn(20, 20, requires_grad=True), [], CapturedSums.add
+    monkeypatch.setattr(CapturedSums, "add", lambda sums, new: (add(sums, new), held.append(len(sums.of_heads))))
+
+    def gradients(**options: Any) -> Any:
+        return torch.autograd.grad(attention(x, x, x, **options), (table, shared), dout)
+
+    table = table.clone().requires_grad_()
+    by_threads = [
+        gradients(score_mod=lambda s, b, h, i, j: s + table[b, h, i, j] + shared[i, j], engine=LocalEngine(n))
+        for n in (1, 2, 3)
+    ]
+    assert max(held) <= 2 * 3 + 1
+    torch.testing.assert_close(by_threads[0], gradients(bias=table + shared), atol=1e-4, rtol=1e-4)
+    torch.testing.assert_close(by_threads[1:], by_threads[:2], atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("kind", ["mask", "score_mod"])
+@pytest.mark.parametrize("seed", range(4))
+def test_another_sparse_graph_in_the_backward_pass_is_noticed(kind: str, seed: int) -> None:
+    torch.manual_seed(seed)
+    x, edges = torch.randn(1, 1, 2000, 4, requires_grad=True), torch.rand(2000, 2000) < 5 / 2000
+    options = {
+        "mask": Predicate(lambda b, h, i, j: edges[i, j]),
+        "score_mod": lambda s, b, h, i, j: s + edges[i, j],
+    }
+    out = attention(x, x, x, **{kind: options[kind]})
+    edges = edges & (torch.rand(2000, 2000) < 0.7)
+    with pytest.raises(OptionError, match=f"`{kind}` must not change before gradients"):
+        out.sum().backward()

@@ -95,3 +95,36 @@ def test_a_function_that_fails_for_blocks_only_in_later_heads() -> None:
     mask = cqs.masks.Predicate(lambda b, h, i, j: i >= j if h == 0 else torch.dot(PLACES[i], PLACES[j]) > 0)
     seen = torch.stack([torch.ones(T, T).tril().bool(), *[PLACES @ PLACES.T > 0] * (H - 1)])
     torch.testing.assert_close(cqs.attention(X, X, X, mask=mask), cqs.attention(X, X, X, mask=seen), atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("n_queries", [1, 1000])
+@pytest.mark.parametrize("kind", ["mask", "score_mod"])
+def test_a_sparse_graph_of_which_no_edge_is_tried(kind: str, n_queries: int) -> None:
+    places = 10.0 * torch.arange(1000)[:, None].expand(-1, 3).clone()
+    places[300] = places[0] + 0.1
+    x = torch.randn(1, 1, 1000, 4, generator=torch.Generator().manual_seed(0))
+
+    def is_edge(b: Any, h: Any, i: Any, j: Any) -> Any:
+        return (i != j) & ((places[i] - places[j]).norm() < 1)
+
+    q, edges = x[:, :, :n_queries], flex.create_mask(is_edge, 1, 1, n_queries, 1000, device="cpu")
+    given, arrays = {
+        "mask": ({"mask": cqs.masks.Predicate(is_edge)}, {"mask": edges}),
+        "score_mod": ({"score_mod": lambda s, *pair: s + 5 * is_edge(*pair)}, {"bias": 5.0 * edges}),
+    }[kind]
+    torch.testing.assert_close(cqs.attention(q, x, x, **given), cqs.attention(q, x, x, **arrays), atol=1e-5, rtol=0)
+
+
+OF_BLOCKS = {
+    "own axis": lambda s, b, h, i, j: s - (PLACES[i] - PLACES[j]).norm(dim=-1),
+    "table": lambda s, b, h, i, j: s + TABLE[h, i, j] + TABLE[h][i, j],
+    "types": lambda s, b, h, i, j: s * s.new_tensor(2.0) + PLACES[0, 0].to(s) + PLACES[0, 1].type_as(s),
+    "stack": lambda s, b, h, i, j: torch.stack([s, 2 * s]).amax(0),
+    "layer": lambda s, b, h, i, j: s + (PLACES[i] * PLACES[j]) @ PLACES[0],
+}
+
+
+@pytest.mark.parametrize("name", OF_BLOCKS)
+def test_functions_of_blocks_are_not_slowed_by_vmap(name: str) -> None:
+    scores = cqs.scores.Scores.of(cqs.AttentionProblem.of(X, X, X), X, score_mod=OF_BLOCKS[name])
+    assert scores.score_mod.level < 3

@@ -85,7 +85,7 @@ def attention(
     score_mod : function, optional
         As in `cqs.attention`. Gradients pass through it to q and k, and to tensors that it uses, if they require
         gradients. `engine` must then be left out or be a `LocalEngine`. `memory` does not count the gradients of these
-        tensors, of which each task holds one for each head.
+        tensors, of which a task holds one for each query head of the two key heads that each thread has at a time.
     dropout_p : float
         Probability that a weight is dropped, at least 0 and less than 1. The other weights are divided by
         `1 - dropout_p`, as in PyTorch.
@@ -138,7 +138,7 @@ def attention(
     from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
 
-    q, k, v = in_autocast(q, k, v)
+    q, k, v = in_autocast(q, k, v, is_eager=True)
     problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
     seed = _checked_seed(dropout_p, seed)
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change

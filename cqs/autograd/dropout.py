@@ -7,6 +7,7 @@ import torch
 
 from cqs.autograd.function import Inputs, Options, attend, rounding_errors
 from cqs.backend.arrays import is_tensor, may_have_derivative
+from cqs.backend.dlpack import converted
 from cqs.masks import Random
 from cqs.types import Array
 
@@ -20,7 +21,7 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
     1. Dropout does not normalise the weights again. So they are multiplied by the share of all weights that they had,
     which follows from the log-sum-exps of both calls, and from their rounding errors.
     """
-    # the gradients of both calls are added, then rounded; but a constant bias may be a huge view of few numbers
+    # the gradients of both calls are added, then rounded; a constant bias needs no copy
     bias = _widened(inputs.bias) if may_have_derivative(inputs.bias) else inputs.bias
     x, kept = Inputs(*map(_widened, inputs._replace(bias=None)))._replace(bias=bias), 1 - probability
     if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
@@ -41,4 +42,4 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
 
 def _widened(x: Any) -> Any:
     """Convert a 16-bit tensor to float32."""
-    return x.float() if is_tensor(x) and x.dtype in (torch.float16, torch.bfloat16) else x
+    return converted(x, torch.float32) if is_tensor(x) and x.dtype in (torch.float16, torch.bfloat16) else x

@@ -8,9 +8,8 @@ import cqs.api
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.errors import BackendError
-from cqs.functions.probing import some_tokens
 from cqs.masks import Mask, is_json
-from cqs.masks.samples import sample_of, some_heads
+from cqs.masks.samples import sample_of, some_pairs
 from cqs.problem import AttentionProblem
 from cqs.scores import Relative, Scores
 from cqs.scores.score_mod import leaves_of, made_up
@@ -102,7 +101,7 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
 
 
 def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> dict[str, str]:
-    """Return hashes of what the functions in a mask and a `score_mod` answer for some pairs of up to 8 heads."""
+    """Return hashes of what the functions in a mask and a `score_mod` answer for `some_pairs`."""
     has_functions = isinstance(mask, Mask) and not (mask.has_edges or is_json(mask))
     if not has_functions and score_mod is None:
         return {}
@@ -113,9 +112,9 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
         return answers
     scores, hasher = Scores(score_mod=score_mod, heads=heads), sha256()
     with plain_arithmetic():  # the same in both passes
-        for head in some_heads(heads):
+        for head, queries, keys in some_pairs(heads, T, S):
             changes: Any = scores.at(head).score_mod
-            new = changes(*made_up(q, problem, some_tokens(T)[:, None], some_tokens(S)))
+            new = changes(*made_up(q, problem, queries, keys))
             hasher.update(new.double().cpu().numpy().tobytes())
     return answers | {"score_mod": hasher.hexdigest()}
 

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
-from cqs.backend.arrays import is_negative, namespace_of
+from cqs.backend.arrays import is_negative, may_have_derivative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.graphs import is_traced_by_torch
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
-__all__ = ["borrowed", "cupy_as_tensor", "in_autocast"]
+__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast"]
 
 
 def borrowed(
@@ -69,15 +69,26 @@ def borrowed(
     return views, hand_out
 
 
-def in_autocast(*tensors: Array) -> tuple[Array, ...]:
-    """Return tensors in the dtype that `torch.autocast` uses for attention. If it is off, they are unchanged."""
+def in_autocast(*tensors: Array, is_eager: bool = False) -> tuple[Array, ...]:
+    """Return tensors in the dtype that `torch.autocast` uses for attention. If it is off, they are unchanged.
+
+    Only with `is_eager` are repeated numbers converted once: a graph may be run with tensors of other strides.
+    """
     import torch
 
     kind = tensors[0].device.type
     if kind == "meta" or not torch.is_autocast_enabled(kind):  # meta tensors are refused later
         return tensors
     dtype = torch.get_autocast_dtype(kind)
-    return tuple(x if x.dtype == torch.float64 else x.to(dtype) for x in tensors)
+    convert: Callable[..., Array] = converted if is_eager else torch.Tensor.to
+    return tuple(x if x.dtype == torch.float64 else convert(x, dtype) for x in tensors)
+
+
+def converted(tensor: Array, dtype: Any) -> Array:
+    """Return a tensor in another dtype. What `expand` has repeated is converted once, unless it needs a gradient."""
+    if tensor.dtype == dtype or may_have_derivative(tensor) or tensor.is_nested or all(tensor.stride()):
+        return tensor.to(dtype)
+    return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())].to(dtype).expand(tensor.shape)
 
 
 def _borrowed_from_jax(arguments: dict[str, Any]) -> tuple[tuple[Any, ...], Callable[[Array], Array]]:

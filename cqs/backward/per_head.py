@@ -17,9 +17,12 @@ from cqs.kernels import KeyChunk, Region
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import head_in_problem
+from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
 __all__ = ["differentiate_per_head"]
+
+_ITEMS_OF_A_THREAD = 2
 
 
 def differentiate_per_head(
@@ -57,7 +60,7 @@ def differentiate_per_head(
     kernel_of_part = partial(kernel, scale=scale, block_bytes=block_bytes)
     if prod(region.lead[-1:]) == 1 and bias_sums is None:
         regions = {b: region.at(head_in_problem(heads, b)) for b in np.ndindex(*batch)}
-        return _differentiate_entries(kernel_of_part, rows, chunks, gradients, regions, threads)
+        return _differentiate_entries(kernel_of_part, rows, chunks, gradients, regions, _captured(region), threads)
     return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, heads, bias_sums, threads)
 
 
@@ -101,10 +104,29 @@ def _differentiate_heads(
             if sums is not None and head_sums is not sums:
                 sums[...] += head_sums
 
-    with compute_threads() as shared:
-        items = np.ndindex(*(n if is_own else 1 for n, is_own in zip((*batch, G), differs, strict=True)))
-        shared.share(list(items), work, threads)
+    items = list(np.ndindex(*(n if is_own else 1 for n, is_own in zip((*batch, G), differs, strict=True))))
+    # items that add to a bias may have heads of all entries, which would be gathered in another order on other threads
+    _share(items, work, threads, _captured(region) if bias_sums is None else None)
     return dq
+
+
+def _captured(region: Region) -> CapturedSums | None:
+    return None if region.scores is None else region.scores.captured
+
+
+def _share(
+    items: list[tuple[int, ...]],
+    work: Callable[[tuple[int, ...], Workspace], None],
+    threads: int,
+    captured: CapturedSums | None,
+) -> None:
+    """Share items between threads. Each head has whole gradients of captured tensors, so few are computed in a row."""
+    step = max(len(items), 1) if captured is None else _ITEMS_OF_A_THREAD * threads
+    with compute_threads() as shared:
+        for start in range(0, len(items), step):
+            shared.share(items[start : start + step], work, threads)
+            if captured is not None:
+                captured.gather()
 
 
 def _differentiate_entries(
@@ -113,6 +135,7 @@ def _differentiate_entries(
     chunks: Sequence[KeyChunk],
     gradients: Sequence[KeyChunk],
     regions: dict[tuple[int, ...], Region],
+    captured: CapturedSums | None,
     threads: int,
 ) -> Array:
     """Call `kernel` once for each batch entry: with one thread each, and the last few with all threads."""
@@ -124,8 +147,9 @@ def _differentiate_entries(
 
     entries = list(regions)
     n_alone = len(entries) - len(entries) % threads if threads > 1 else 0
-    with compute_threads() as shared:
-        shared.share(entries[:n_alone], lambda b, _: add(b), threads)
+    _share(entries[:n_alone], lambda b, _: add(b), threads, captured)
     for b in entries[n_alone:]:
         add(b, threads)
+        if captured is not None:
+            captured.gather()
     return dq

@@ -6,6 +6,7 @@ import sys
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from types import FunctionType
 from typing import Any
@@ -223,6 +224,9 @@ def _check(
     if level < 2 and inverts_truths(lambda zero: answers(level, zero, zero, *first)):  # later, `b` and `h` are tensors
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
         raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
+    if has_vmap and _is_of_one_pair(answers, level, queries, keys):
+        rule, remedy = "answer for each pair of query and key alone", "reduce over axes of your own, as in `.sum(-1)`"
+        raise OptionError.of(name, rule, "a function that reduces over queries or keys", remedy)
     pair = _dependent_pair(answers, level, (0, 0), queries, keys, has_vmap)
     if pair is None and n_entries * n_heads > 1:
         last = n_entries - 1, n_heads - 1
@@ -240,6 +244,18 @@ def _check(
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
         _TRIED.add((identity, sizes, level))
+
+
+def _is_of_one_pair(answers: Answers, level: int, queries: Integers, keys: Integers) -> bool:
+    """Whether a function of tensors reduces over the pairs of a block, and works if it is asked about each alone."""
+
+    def ask(level: int, n: int, m: int) -> object:
+        return answers(level, 0, 0, np.resize(queries, (n, 1)), np.resize(keys, m))
+
+    with suppress(Exception), _no_warnings():
+        is_reduced: bool = import_module("cqs.functions.reductions").reduces_pairs(partial(ask, max(level, 1)))
+        return is_reduced and _has_answers(partial(ask, _PAIRS, 2, 2))
+    return False
 
 
 def _has_answers(ask: Callable[[], object]) -> bool:

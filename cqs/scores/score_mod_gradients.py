@@ -45,7 +45,8 @@ class CapturedSums:
     leaves : tuple of tensor
         The tensors.
     of_heads : dict
-        Gradients so far, for each index into `(*B, H)`. None stands for a tensor that was not used.
+        Gradients so far, for each index into `(*B, H)`, and at `()` those that `gather` has added up. None stands for a
+        tensor that was not used.
     head : tuple of int
         Index of the head that `add` adds to.
     """
@@ -63,9 +64,15 @@ class CapturedSums:
         for leaf, gradient in zip(self.leaves, gradients or [x.new_zeros(x.shape) for x in self.leaves], strict=True):
             leaf.grad = None if gradient is None else gradient.to(leaf.dtype)
 
+    def gather(self) -> None:
+        """Add up the sums of all heads so far, to free their memory. No thread may add meanwhile."""
+        total = self.total()
+        self.of_heads.clear()
+        self.of_heads[()] = total
+
     def total(self) -> list[Array | None]:
         """Return the sums over all heads, in the order of their indices."""
-        return reduce(added, (self.of_heads[head] for head in sorted(self.of_heads)), [])
+        return reduce(added, filter(None, (self.of_heads[head] for head in sorted(self.of_heads))), [])
 
 
 def _has_others(new: Array, leaves: Sequence[Array]) -> bool:
