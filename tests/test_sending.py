@@ -125,6 +125,15 @@ def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) 
     assert max(sizes) <= x.nbytes * 6 / 31 + n_bytes * (6 / 31) ** 2 + 2 * OF_OBJECTS
 
 
+def test_a_task_of_a_job_gets_its_part_of_a_mask_and_is_saved(tmp_path: Path) -> None:
+    x, first, second = inputs(), Pickling(), Pickling()
+    for executor in (first, second):
+        out = cqs.attention(*x, workers=31, mask=PAIRS, job=tmp_path / "job", engine=executor)
+        assert np.array_equal(out, cqs.attention(*x, workers=31, mask=PAIRS))
+    assert max(first.sizes) <= x.nbytes * 6 / 31 + PAIRS.nbytes * (6 / 31) ** 2 + 2 * OF_OBJECTS
+    assert second.sizes == []
+
+
 @pytest.mark.parametrize("name", OF_PAIRS)
 def test_gradients_and_maps_get_their_parts_too(name: str) -> None:
     (q, k, v), options = inputs(), OF_PAIRS[name]

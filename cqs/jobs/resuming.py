@@ -1,10 +1,10 @@
 """An engine that computes and saves only missing results, and loads the others."""
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from time import perf_counter
-from typing import Any
+from typing import Any, Self
 
 from cqs.engines import Accept, Engine
 from cqs.errors import SourceError
@@ -124,9 +124,8 @@ class _PlannedTasks:
     key: str
     plan: Plan
 
-    def have(self, task: Task) -> bool:
-        """Whether a task is one of them."""
-        return 0 <= task.index < len(self.plan) and task == self.plan.task(task.index)
+    def __contains__(self, task: object) -> bool:
+        return isinstance(task, Task) and 0 <= task.index < len(self.plan) and task == self.plan.task(task.index)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _received, (self.key, self.plan)
@@ -151,7 +150,7 @@ class _KeepingWorker(Worker):
     """
 
     place: _Results | None = None
-    tasks: "_PlannedTasks | None" = None
+    tasks: Container[Task] = ()
 
     @classmethod
     def saving(cls, worker: Worker, place: _Results, plan: Plan) -> "_KeepingWorker":
@@ -160,11 +159,16 @@ class _KeepingWorker(Worker):
         arguments = {field.name: getattr(worker, field.name) for field in fields(Worker) if field.init}
         return cls(**arguments, place=place, tasks=tasks)
 
+    def for_task(self, task: Task) -> Self:
+        """Return a worker for one task, without the plan, which has all of the mask."""
+        worker = Worker.for_task(self, task)
+        object.__setattr__(worker, "tasks", (task,) if task in self.tasks else ())  # it is a new copy
+        return worker
+
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> TaskResult:
         """Compute a task, and save its result."""
         assert self.place is not None
-        assert self.tasks is not None
-        if not isinstance(task, Task) or not self.tasks.have(task):
+        if task not in self.tasks:
             return Worker.run(self, task, threads, feed)
         events: list[Event] = []
         emit = events.append if self.records else self.emit
