@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+import array_api_strict
 import numpy as np
 import pytest
 from problems import ON_NUMPY
@@ -40,6 +41,11 @@ def test_an_input_must_return_what_it_promises(fault: str) -> None:
         cqs.attention_backward(wrong, X, X, X, X, X[..., 0], workers=1)
     with pytest.raises(SourceError, match=f"`k` {message}"):
         cqs.attention_map(X, wrong, X[..., 0], workers=1)
+
+
+def test_an_input_must_return_arrays_of_numpy() -> None:
+    with pytest.raises(SourceError, match="`q` must return NumPy arrays, got Array"):
+        cqs.attention(Careless(array_api_strict.asarray(X)), X, X, workers=1)
 
 
 @pytest.mark.parametrize("fault", WRONG)

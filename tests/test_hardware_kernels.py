@@ -216,3 +216,18 @@ def test_tensors_of_bfloat16_are_not_copied_to_be_checked() -> None:
     x = torch.randn(5, 3, 4).bfloat16().transpose(0, 1)
     assert as_numpy("x", x).ctypes.data == x.data_ptr()
     np.testing.assert_array_equal(as_numpy("x", x).astype(np.float32), x.float().numpy())
+
+
+def test_pytorch_misses_the_rule_in_16_bits_where_the_docs_say_so() -> None:
+    torch = pytest.importorskip("torch")
+    if not torch.__version__.startswith("2.13"):
+        pytest.skip("the docs are about PyTorch 2.13")
+    q, k, v, dout = torch.randn(4, 1, 16, 600, 32, generator=torch.Generator().manual_seed(0)).bfloat16()
+    out, lse = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(q, k, v)
+    assert verify_rows(out, q, k, v)
+    assert verify_rows(out, q, k, v, lse=lse).lse.error > 1e-5
+    inputs = q, k[:, :1], v[:, :1]
+    leaves = [x.clone().requires_grad_() for x in inputs]
+    grouped = torch.nn.functional.scaled_dot_product_attention(*leaves, enable_gqa=True)
+    with pytest.raises(AssertionError, match=r"^d[kv] is off"):
+        assert_exact_gradients(torch.autograd.grad(grouped, leaves, dout), dout, *inputs)

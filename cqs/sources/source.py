@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from math import prod
 from typing import Any, Protocol, runtime_checkable
 
+import numpy as np
+
 from cqs.backend.arrays import namespace_of
 from cqs.errors import DTypeError, OptionError, SourceError
 from cqs.kernels import KeyChunk
@@ -57,7 +59,7 @@ class Input(Protocol):
 
         Returns
         -------
-        array, `(*, stop - start, width)`
+        array of NumPy, `(*, stop - start, width)`
             The tokens, where `*` are the leading axes that indexing with `lead` leaves. The caller neither modifies nor
             keeps the array.
 
@@ -165,6 +167,8 @@ def read_group(name: str, x: Input, lead: HeadIndex, group: Group) -> Array:
     rows = x.read(lead, group.start, group.stop)
     if type(x) is ArrayInput:
         return rows
+    if not isinstance(rows, np.ndarray) and not isinstance(x, ArrayInput):
+        raise SourceError.of(name, "return NumPy arrays", type(rows).__name__, "let its `read` call `np.asarray`")
     due, got = shape_read(bounds_of(x.shape, lead, group.start, group.stop), lead), tuple(rows.shape)
     if got != due or dtype_name(rows) != dtype_name(x):
         rule, remedy = f"return {due} of {dtype_name(x)}, as its `shape` and `dtype` promise", "mend its `read`"
