@@ -15,7 +15,7 @@ from problems import Problem, dout_for, odd_qkv, problems
 import cqs
 import cqs.verify.gradients
 from cqs.errors import DTypeError, OptionError, ShapeError
-from cqs.masks import Causal, Dense, Documents, KeyLengths, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Sinks, SlidingWindow
 from cqs.scores import ALiBi, Relative
 from cqs.verify import verify_gradients
 
@@ -111,6 +111,47 @@ def test_rows_at_borders_are_checked(which: int, row: int, options: dict[str, An
     results = found.dq, found.dk, found.dv
     assert [x.passed for x in results] == [i != which for i in range(3)]
     assert results[which].worst == (1, row, 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "key"),
+    [
+        ({"mask": KeyLengths(1500)}, 1499),
+        ({"mask": KeyLengths(1500)}, 1500),
+        ({"mask": np.arange(2000)[None] < 1500}, 1499),
+        ({"mask": Documents([300, 700], [700, 1300])}, 699),
+        ({"mask": Causal()}, 999),
+        ({"mask": SlidingWindow(50) | Sinks(4)}, 3),
+        ({"plan": cqs.plan((1, 1000, 8), (1, 2000, 8), (1, 2000, 8), workers=4)}, 1000),
+    ],
+)
+def test_keys_at_edges_are_checked(options: dict[str, Any], key: int) -> None:
+    q, k, v = (RNG.standard_normal((1, n, 8), dtype=np.float32) for n in (1000, 2000, 2000))
+    arrays = both_passes(q, k, v, mask=options.get("mask"))
+    arrays["gradients"][2][0, key] += 1e-3
+    assert verify_gradients(**arrays, **options, n_rows=2).dv.worst[:2] == (0, key)
+
+
+@pytest.mark.parametrize(("name", "value"), [("lse", np.nan), ("lse", -100), ("out", np.nan), ("out", np.inf)])
+def test_a_broken_row_that_is_not_drawn_does_not_excuse_broken_gradients(name: str, value: float) -> None:
+    arrays = both_passes(*odd_qkv())
+    del arrays["gradients"]
+    arrays[name][0, 123] = value
+    found = verify_gradients(cqs.attention_backward(**arrays), **arrays, n_rows=2)
+    assert found.out
+    assert found.dk.n_broken > 0
+
+
+@pytest.mark.parametrize("dtype", [np.float16, bfloat16])
+@pytest.mark.parametrize("kind", ["uniform", "large mean"])
+def test_gradients_of_a_wider_output_than_the_given_one_pass(kind: str, dtype: Any) -> None:
+    shape = 3, 1, 2000, 32
+    q, k, v = (RNG.random(shape) if kind == "uniform" else RNG.standard_normal(shape) + 3).astype(dtype)
+    arrays = both_passes(*(x.astype(np.float32) for x in (q, k, v)))
+    dout = abs(arrays["dout"]).astype(dtype)
+    wide = {name: arrays[name] for name in ("q", "k", "v", "out", "lse")}
+    gradients = [x.astype(dtype) for x in cqs.attention_backward(dout.astype(np.float32), **wide)]
+    assert verify_gradients(gradients, dout, q, k, v, arrays["out"].astype(dtype), arrays["lse"])
 
 
 def test_gradients_of_a_wrong_forward_pass_fail() -> None:

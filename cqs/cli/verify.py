@@ -84,7 +84,8 @@ def command(args: Arguments) -> int:
             print(f"cqs: {output}: {in_words}", file=sys.stderr)
     else:
         rows = [("checked", f"{of_out.n_rows:,} of {n_rows:,} rows, in float64, {format_seconds(seconds)}")]
-        rows += error_rows(of_out) + [(name, _described(found.absolute)) for name, found in gradients.items()]
+        rows += error_rows(of_out)
+        rows += [(f"{name}, {what}", text) for name, found in gradients.items() for what, text in error_rows(found)]
         print_table(f"cqs verify {output}", rows)
         print_verdict(in_words, passed)
     return 0 if passed else 1

@@ -1,7 +1,7 @@
 """The plain formula of attention's gradients in any precision. It holds all scores of its queries and keys."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import add
 from typing import Any, NamedTuple
 
@@ -11,7 +11,7 @@ import numpy.typing as npt
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
 from cqs.oracle.forward import EVALUATIONS
-from cqs.oracle.judging import Judgement, Rounding, judge_out, judged_by_few, smallest_normal
+from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, smallest_normal
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats
 
@@ -38,23 +38,46 @@ class Evaluated:
         Evaluations in the dtype of scores.
     rounding : Rounding or None
         Errors of 16-bit factors.
+    slack : array or None
+        How far the true gradient may be from `exact`, which was computed from a rounded output and log-sum-exp.
     """
 
     exact: Floats
     magnitudes: Floats
     plain: list[Floats]
     rounding: Rounding | None
+    slack: Floats | None
 
     def __add__(self, other: "Evaluated") -> "Evaluated":
         with np.errstate(all="ignore"):
             plain = list(map(add, self.plain, other.plain))
             rounding = self.rounding and other.rounding and self.rounding + other.rounding
-            return Evaluated(self.exact + other.exact, self.magnitudes + other.magnitudes, plain, rounding)
+            slack = None if self.slack is None or other.slack is None else self.slack + other.slack
+            return Evaluated(self.exact + other.exact, self.magnitudes + other.magnitudes, plain, rounding, slack)
 
     def judged(self, actual: Floats) -> Judgement:
         """Compare a gradient as `judge_out` does, with sums of magnitudes instead of means."""
-        exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (self.exact, self.magnitudes, *self.plain))
-        return judge_out(actual, exact, plain, magnitudes, self.rounding and self.rounding.reshape(actual.shape))
+        due = self if self.slack is None else self._nearest(actual.reshape(self.exact.shape), self.slack)
+        exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (due.exact, due.magnitudes, *due.plain))
+        return judge_out(actual, exact, plain, magnitudes, due.rounding and due.rounding.reshape(actual.shape))
+
+    def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
+        """Move all evaluations towards a gradient, by at most `slack`.
+
+        What is not finite comes from a wrong output or log-sum-exp. It becomes 0, so that it excuses nothing.
+        """
+        with np.errstate(all="ignore"):
+            step = _finite(np.clip(actual.astype(self.exact.dtype) - self.exact, -slack, slack))
+
+            def moved(x: Floats) -> Floats:
+                return _finite((x + step).astype(x.dtype))
+
+            rounding = self.rounding and replace(self.rounding, formulas=list(map(moved, self.rounding.formulas)))
+            return Evaluated(moved(self.exact), self.magnitudes, list(map(moved, self.plain)), rounding, None)
+
+
+def _finite(x: Floats) -> Floats:
+    return np.where(np.isfinite(x), x, 0)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -112,8 +135,7 @@ class BackwardFormula:
 
         A backward pass computes weights as `exp(score - lse)`, where `lse` was rounded, and comes from scores with
         other rounding errors. Here it is the log-sum-exp of the previous evaluation. Where it is huge, and this
-        evaluation has the same, its rounding error is recovered, as the backward pass of cqs does. A given log-sum-exp
-        is changed by one unit in the last place, like the queries, from the second evaluation on.
+        evaluation has the same, its rounding error is recovered, as the backward pass of cqs does.
         """
         q, rng = self.q.astype(self._dtype), np.random.default_rng(0)
         evaluations, lse = [], None
@@ -124,20 +146,31 @@ class BackwardFormula:
             side = _Evaluation(near, for_q, for_scores)
             if lse is not None:
                 evaluations.append(self._gradients(side, lse))
-            if self.lse is None:
-                lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
-            else:
-                lse = self.lse.astype(q.dtype)
-                lse = np.where((i > 0) & np.isfinite(lse), np.nextafter(lse, towards[..., :1]), lse)
+            lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
         return evaluations
 
     def evaluated(self, exact: tuple[list[Floats], list[Floats]], n: int) -> list[Evaluated]:
         """Return for each gradient what `exact` has returned, together with n evaluations of the plain formula."""
-        plain, rounding = self.plain(n), self.rounding(n)
-        return [
-            Evaluated(x, magnitudes, [of_all[i] for of_all in plain], None if rounding is None else rounding[i])
-            for i, (x, magnitudes) in enumerate(zip(*exact, strict=True))
-        ]
+        nothing = [None] * len(exact[0])
+        plain, rounding, slack = zip(*self.plain(n), strict=True), self.rounding(n) or nothing, self.slack() or nothing
+        return list(map(Evaluated, *exact, map(list, plain), rounding, slack))
+
+    def slack(self) -> list[Floats] | None:
+        """Return how much the rounding of a given output and log-sum-exp may change the gradients; else None."""
+        if self.out is None or self.lse is None:
+            return None
+        side = _Evaluation(self.q.astype(self._dtype), 1.0, self.scale)
+        (k, v, dout, dlse), (weights, slopes) = self._inputs(side), self._weights(side)
+        with np.errstate(all="ignore"):
+            out, lse = self.out.astype(v.dtype), _finite(self.lse).astype(v.dtype)
+            sizes = np.maximum(abs(out), smallest_normal(self.out.dtype))
+            of_mean = eps_of(self.out.dtype) / 2 * (sizes * abs(dout)).sum(-1, keepdims=True)
+            of_weights = eps_of(self.lse.dtype) / 2 * abs(lse) * weights
+            centred = dout @ v.swapaxes(-1, -2) - (out * dout).sum(-1, keepdims=True) + dlse
+            dscores = weights * of_mean + of_weights * abs(centred)
+            return self._products(
+                abs(side.q), abs(k), abs(dout), of_weights, dscores, dscores * slopes, abs(self.scale)
+            )
 
     @property
     def _dtype(self) -> np.dtype[Any]:

@@ -16,6 +16,7 @@ __all__ = [
     "Judgement",
     "Level",
     "Rounding",
+    "eps_of",
     "judge_lse",
     "judge_out",
     "judged_by_few",
@@ -256,10 +257,10 @@ def judge(
     to it, and matrix hardware also rounds the weights to it. Magnitudes are replaced by a lower bound if they are so
     small that sums lose digits.
     """
-    eps, sums = _eps(actual.dtype), plain[0].dtype
-    narrower = eps if eps > _eps(sums) else 0
-    granted = ULPS * _eps(sums) + narrower
-    smallest = max(smallest_normal(actual.dtype), smallest_normal(sums) / _eps(sums))
+    eps, sums = eps_of(actual.dtype), plain[0].dtype
+    narrower = eps if eps > eps_of(sums) else 0
+    granted = ULPS * eps_of(sums) + narrower
+    smallest = max(smallest_normal(actual.dtype), smallest_normal(sums) / eps_of(sums))
     floors = np.maximum(rounding.floors, smallest) if rounding and narrower else smallest
     level_of = np.broadcast_to(0 if levels is None else levels, actual.shape)
     with np.errstate(all="ignore"):
@@ -277,7 +278,7 @@ def judge(
             errors += [
                 _errors(x.astype(actual.dtype).astype(exact.dtype), exact, ~undefined) for x in rounding.formulas
             ]
-            of_sums = magnitudes * (ULPS * _eps(sums) / eps)  # what the relative comparison allows them
+            of_sums = magnitudes * (ULPS * eps_of(sums) / eps)  # what the relative comparison allows them
             sizes = np.maximum(np.maximum(rounding.sizes, abs(exact)), np.maximum(of_sums, smallest))
             measures["rounding"] = _measure(_shares(errors, sizes), granted, level_of)
         lost = finite & ~np.isfinite(widened)
@@ -352,7 +353,7 @@ def _measure(errors: Sequence[Floats], granted: float, level_of: Integers) -> tu
     return deviation, error > (2 * largest + granted)[places.reshape(error.shape)]
 
 
-def _eps(dtype: Any) -> float:
+def eps_of(dtype: Any) -> float:
     """Return the unit in the last place of 1."""
     return 2.0**-7 if dtype.name == "bfloat16" else float(np.finfo(dtype).eps)
 

@@ -1,4 +1,4 @@
-"""Choice of output rows where errors of tiling would show: at borders of groups, and where the mask changes."""
+"""Choice of queries and keys where errors of tiling would show: at borders of groups, and where the mask changes."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from cqs.schedule import Plan
 from cqs.schedule.task import even_cuts, parts_of
 from cqs.types import Integers
 
-__all__ = ["border_rows", "edge_rows"]
+__all__ = ["border_keys", "border_rows", "edge_keys", "edge_rows"]
 
 _MOST_PLACES = 64  # borders, and as many changes of the mask
 _MOST_TASKS = 500  # of a plan; for larger ones, borders are those of W groups
@@ -31,6 +31,14 @@ def border_rows(T: int, workers: int | None = None, plan: Plan | None = None) ->
         places = np.arange(1, W) if W <= _MOST_PLACES else np.linspace(1, W - 1, _MOST_PLACES).astype(np.int64)
         starts = {int(g) * T // W for g in places}
     return _both_sides(starts, T)
+
+
+def border_keys(S: int, workers: int | None = None, plan: Plan | None = None) -> Integers:
+    """Return the keys on both sides of the borders of W groups, or of the tiles of a plan."""
+    if plan is None or plan.workers > _MOST_TASKS:
+        return border_rows(S, workers, plan)
+    groups = (group for task in map(plan.task, range(plan.workers)) for group in task.key_groups)
+    return _both_sides((end for group in groups for end in (group.start, group.stop)), S)
 
 
 def _starts(plan: Plan) -> Iterable[int]:
@@ -59,6 +67,25 @@ def edge_rows(mask: Mask, T: int, S: int) -> Integers:
     parts = (_seen(mask, range(i, min(i + _AT_ONCE + 2, T)), S) for i in range(0, T - 2, _AT_ONCE))  # which overlap
     middles = _some(np.flatnonzero(np.concatenate([np.diff(seen, 2, axis=0).any(axis=1) for seen in parts]))) + 1
     return np.unique(np.concatenate([middles - 1, middles, middles + 1]))
+
+
+def edge_keys(mask: Mask, T: int, S: int) -> Integers:
+    """Return the keys around changes of a mask of one head, in the first and the last row, and in its `edge_rows`.
+
+    >>> from cqs.masks import KeyLengths
+    >>> edge_keys(KeyLengths(6).at((0,)), 10, 10)
+    array([5, 6])
+    """
+    if mask.hides_nothing or T == 0 or not (mask.has_edges or S <= _MOST_QUERIES):
+        return np.empty(0, np.int64)
+    rows = np.union1d([0, T - 1], edge_rows(mask, T, S))
+    if mask.has_edges:
+        return _both_sides(mask.edges(rows).ravel().tolist(), S)
+    is_edge = np.zeros(S, bool)
+    for start in range(0, S, _AT_ONCE):
+        keys = np.arange(start, min(start + _AT_ONCE + 1, S))  # with the first of the next part
+        is_edge[keys[1:]] = np.diff(mask.visible(rows[:, None], keys), axis=1).any(axis=0)
+    return _both_sides(_some(np.flatnonzero(is_edge)).tolist(), S)
 
 
 def _seen(mask: Mask, queries: range, S: int) -> Integers:

@@ -25,7 +25,7 @@ from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.sources.by_head import HeadReader
 from cqs.types import Array, Floats, Integers
-from cqs.verify.critical_rows import border_rows, edge_rows
+from cqs.verify.critical_rows import border_keys, border_rows, edge_keys, edge_rows
 from cqs.verify.forward_pass import ForwardPass, Head, checked_per_row, opened_pass, opened_result
 from cqs.verify.results import GradientVerification, Verification, placed, together
 from cqs.verify.rows import Report, check_report, n_evaluations, verified_output
@@ -98,7 +98,10 @@ def verify_gradients(
     -----
     A key's gradients depend on the output and log-sum-exp of all queries. Computing those again would take as long as
     attention in float64, so the given ones are used, and only some of their rows are checked. An error in another row
-    goes unnoticed if the gradients were computed from it. The cost is O(n_rows (T + S) (D + E)) for each head.
+    goes unnoticed if the gradients were computed from it, unless they are not finite.
+
+    Errors are counted beyond what the rounding of `out` and `lse` can explain. So for 16-bit inputs, the check of dq
+    and dk is sharper with `out` in float32. The cost is O(n_rows (T + S) (D + E)) for each head.
 
     Examples
     --------
@@ -175,7 +178,8 @@ class _BackwardPass:
     def of_queries(self, head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
         """Check some rows of dq in one head, by at most n evaluations of the plain formula."""
         p, kv_head = self.forward.problem, self.forward.kv_head(head)
-        critical = np.union1d(border_rows(p.n_queries, self.sample.workers, self.sample.plan), self._edges(head))
+        edges = edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
+        critical = np.union1d(border_rows(p.n_queries, self.sample.workers, self.sample.plan), edges)
         for numbers in self.sample.drawn(p.n_queries, critical, rng):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
@@ -187,17 +191,13 @@ class _BackwardPass:
         p = self.forward.problem
         shared = p.n_heads // p.n_kv_heads
         heads = [(*kv_head[:-1], kv_head[-1] * shared + i) for i in range(shared)]
-        diagonal = self._edges(heads[0]) + p.n_keys - p.n_queries  # where documents begin and end, for example
-        critical = np.union1d(border_rows(p.n_keys, self.sample.workers, self.sample.plan), diagonal[diagonal >= 0])
+        edges = edge_keys(p.mask.at(heads[0]), p.n_queries, p.n_keys)
+        critical = np.union1d(border_keys(p.n_keys, self.sample.workers, self.sample.plan), edges)
         for numbers in self.sample.drawn(p.n_keys, critical, rng):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
             sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), n_evaluations(n, given[0]))
             yield len(numbers), [placed(due.judged(x), kv_head, numbers) for due, x in zip(sums, given, strict=True)]
-
-    def _edges(self, head: Head) -> Integers:
-        p = self.forward.problem
-        return edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
 
     def _blocks(self, n_tokens: int, n_others: int) -> Iterator[Integers]:
         """Yield the positions of all tokens in blocks, at least one, to be paired with some other tokens."""
@@ -211,8 +211,9 @@ class _BackwardPass:
         q, dout = (_finite(name, x.rows(head, numbers)) for name, x in (("q", forward.q), ("dout", self.dout)))
         lse = forward.lse[head][None, numbers, None]
         if (is_coarse := coarse_rows(lse.astype(forward.problem.accumulator_dtype))).any():
-            rule, remedy = "be small enough that weights follow from it", "hide whole rows by a mask, not by a bias"
-            raise OptionError.of("lse", rule, f"{lse[is_coarse][0]:.3g}", remedy)
+            rule, remedy = "be small enough that weights follow from it", "if a bias hides that row, use a mask"
+            got = f"{lse[is_coarse][0]:.3g} at {(*head, int(numbers[is_coarse.ravel()][0]))}"
+            raise OptionError.of("lse", rule, got, remedy)
         dlse = None if self.dlse is None else np.where(lse == -np.inf, 0, self.dlse[head][None, numbers, None])
         return _Queries(head, numbers, q[None], dout[None], forward.out.rows(head, numbers)[None], lse, dlse)
 
