@@ -100,7 +100,7 @@ def attention(
     full = {"mask": (*heads, T, S), "bias": (*heads, T, S), "table": (*heads, T + S - 1), "sink_logits": heads}
     masks: dict[str, Array] = {}
     rule = _without_arrays(mask, masks)
-    if (masks or isinstance(rule, Dense)) and not isinstance(mask, Mask) and is_causal is True:
+    if masks and not isinstance(mask, Mask) and is_causal is True:
         rule, is_causal = _Combined(And, (Causal(), rule)), False
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "strategy": strategy, "mask": rule,
@@ -144,9 +144,7 @@ def _number(name: str, x: Any, remedy: str) -> Any:
 
 
 def _without_arrays(mask: Any, arrays: dict[str, Array]) -> Any:
-    """Move the arrays of a mask to `arrays`, and put their names in their places. Memory maps stay."""
-    if isinstance(mask, np.memmap):
-        return Dense(mask)
+    """Move the arrays of a mask to `arrays`, and put their names in their places. A `Dense` memory map stays."""
     if isinstance(mask, Dense) and not isinstance(mask.array, np.memmap):
         mask = mask.array
     if is_of_jax(mask) or isinstance(mask, np.ndarray):

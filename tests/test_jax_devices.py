@@ -1,14 +1,9 @@
-"""`cqs.jax.attention` with arrays that are divided among devices by `jax.shard_map`, or that stay on disk."""
+"""`cqs.jax.attention` with arrays that are divided among devices by `jax.shard_map`."""
 
 import subprocess
 import sys
-from functools import partial
-from pathlib import Path
 
-import numpy as np
 import pytest
-
-import cqs.jax
 
 jax = pytest.importorskip("jax")
 
@@ -47,13 +42,3 @@ print("equal")
 def test_arrays_may_be_divided_among_devices() -> None:
     run = subprocess.run([sys.executable, "-c", _SHARDED], capture_output=True, text=True, timeout=300, check=False)
     assert run.stdout == "equal\n", run.stderr[-2000:]
-
-
-@pytest.mark.parametrize("is_causal", [False, True])
-def test_a_mask_on_disk_is_not_copied_into_the_program(tmp_path: Path, is_causal: bool) -> None:
-    seen, x = np.random.default_rng(0).random((50, 50)) < 0.5, jax.random.normal(jax.random.key(0), (2, 50, 8))
-    np.save(tmp_path / "mask.npy", seen)
-    attend = partial(cqs.jax.attention, mask=np.load(tmp_path / "mask.npy", mmap_mode="r"), is_causal=is_causal)
-    assert jax.make_jaxpr(attend)(x, x, x).consts == []
-    due = cqs.attention(x, x, x, mask=np.tril(seen) if is_causal else seen)
-    np.testing.assert_allclose(jax.jit(attend)(x, x, x), due, atol=1e-6)

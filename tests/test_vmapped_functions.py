@@ -11,6 +11,7 @@ from cqs.errors import OptionError
 
 torch = pytest.importorskip("torch")
 flex = pytest.importorskip("torch.nn.attention.flex_attention")
+normalize = torch.nn.functional.normalize
 
 H, T = 4, 40
 G = torch.Generator().manual_seed(0)
@@ -97,22 +98,35 @@ def test_a_function_that_fails_for_blocks_only_in_later_heads() -> None:
     torch.testing.assert_close(cqs.attention(X, X, X, mask=mask), cqs.attention(X, X, X, mask=seen), atol=1e-5, rtol=0)
 
 
+FAR = 10 * torch.randn(1000, 16, generator=G)
+FAR[300] = FAR[0] + 0.1  # the only edge
+SPARSE = {
+    "norm": lambda b, h, i, j: (i != j) & ((FAR[i] - FAR[j]).norm() < 1),
+    "cosine": lambda b, h, i, j: (i != j) & ((normalize(FAR[i], dim=0) * normalize(FAR[j], dim=0)).sum(-1) > 0.99),
+}
+
+
 @pytest.mark.parametrize("n_queries", [1, 1000])
 @pytest.mark.parametrize("kind", ["mask", "score_mod"])
-def test_a_sparse_graph_of_which_no_edge_is_tried(kind: str, n_queries: int) -> None:
-    places = 10.0 * torch.arange(1000)[:, None].expand(-1, 3).clone()
-    places[300] = places[0] + 0.1
-    x = torch.randn(1, 1, 1000, 4, generator=torch.Generator().manual_seed(0))
-
-    def is_edge(b: Any, h: Any, i: Any, j: Any) -> Any:
-        return (i != j) & ((places[i] - places[j]).norm() < 1)
-
+@pytest.mark.parametrize("name", SPARSE)
+def test_a_sparse_graph_of_which_no_edge_is_tried(name: str, kind: str, n_queries: int) -> None:
+    is_edge, x = SPARSE[name], torch.randn(1, 1, 1000, 4, generator=torch.Generator().manual_seed(0))
     q, edges = x[:, :, :n_queries], flex.create_mask(is_edge, 1, 1, n_queries, 1000, device="cpu")
     given, arrays = {
         "mask": ({"mask": cqs.masks.Predicate(is_edge)}, {"mask": edges}),
-        "score_mod": ({"score_mod": lambda s, *pair: s + 5 * is_edge(*pair)}, {"bias": 5.0 * edges}),
+        "score_mod": ({"score_mod": lambda s, *pair: 5.0 * is_edge(*pair) + s}, {"bias": 5.0 * edges}),
     }[kind]
-    torch.testing.assert_close(cqs.attention(q, x, x, **given), cqs.attention(q, x, x, **arrays), atol=1e-5, rtol=0)
+    due = cqs.attention(q, x, x, **arrays)
+    torch.testing.assert_close(cqs.attention(q.numpy(), x.numpy(), x.numpy(), **given), due.numpy(), atol=1e-5, rtol=0)
+    torch.testing.assert_close(cqs.attention(q, x, x, **given), due, atol=1e-5, rtol=0)
+
+
+def test_a_head_stays_a_whole_number_in_a_function_of_one_pair() -> None:
+    def sloped(s: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return torch.where(s.isnan().any(), 0, s) - 2 ** -(h + 1) * (i - j).abs()  # of a tensor, that would be 0
+
+    due = cqs.attention(X, X, X, bias=cqs.scores.ALiBi([2 ** -(h + 1) for h in range(H)]))
+    torch.testing.assert_close(cqs.attention(X, X, X, score_mod=sloped), due, atol=1e-5, rtol=0)
 
 
 OF_BLOCKS = {

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from cqs.backend.arrays import is_dual, may_have_derivative
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
-from cqs.functions.probing import answer
+from cqs.functions.probing import LAST_LEVEL, answer
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -125,7 +125,7 @@ def _noticed(
     score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]]
 ) -> "_Noticing":
     """Call a function for a pair of some batch entries and heads, and return the tensors that it used."""
-    for level in (1, 2, 3):  # some functions need whole numbers as tensors, too, or numbers alone
+    for level in range(1, LAST_LEVEL + 1):  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = _Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked
             for b, h in heads:

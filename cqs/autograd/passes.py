@@ -112,7 +112,7 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
         return answers
     scores, hasher = Scores(score_mod=score_mod, heads=heads), sha256()
     with plain_arithmetic():  # the same in both passes
-        for head, queries, keys in some_pairs(heads, T, S):
+        for head, queries, keys in some_pairs(problem.mask, heads, T, S):
             changes: Any = scores.at(head).score_mod
             new = changes(*made_up(q, problem, queries, keys))
             hasher.update(new.double().cpu().numpy().tobytes())

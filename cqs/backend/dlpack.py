@@ -86,7 +86,10 @@ def in_autocast(*tensors: Array, is_eager: bool = False) -> tuple[Array, ...]:
 
 def converted(tensor: Array, dtype: Any) -> Array:
     """Return a tensor in another dtype. What `expand` has repeated is converted once, unless it needs a gradient."""
-    if tensor.dtype == dtype or may_have_derivative(tensor) or tensor.is_nested or all(tensor.stride()):
+    import torch
+
+    is_plain = tensor.layout == torch.strided and not (tensor.is_nested or may_have_derivative(tensor))
+    if tensor.dtype == dtype or not is_plain or all(tensor.stride()):
         return tensor.to(dtype)
     return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())].to(dtype).expand(tensor.shape)
 

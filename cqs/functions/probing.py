@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from cqs.functions.inverted_truths import inverts_truths
 from cqs.types import Booleans, Integers
 
 __all__ = [
+    "LAST_LEVEL",
     "answer",
     "as_tensor",
     "checked_level",
@@ -34,7 +35,7 @@ __all__ = [
 # (level, b, h, queries, keys) -> answers; see `checked_level`
 Answers = Callable[[int, int, int, Any, Any], npt.NDArray[Any]]
 
-_PAIRS = 3  # level at which a function is asked about one pair at a time, see `answer`
+_PAIRS, LAST_LEVEL = 3, 4  # the levels at which a function is asked about one pair at a time, see `answer`
 _ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others: scattered ones, and suspects
 _MOST_TRIED = 64
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
@@ -110,7 +111,7 @@ def tensors_needed(
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
-        for level in range(least, _PAIRS + 1):
+        for level in range(least, LAST_LEVEL + 1):
             try:
                 if is_right(answer(function, level, arguments)):
                     return level
@@ -134,10 +135,10 @@ def _no_warnings() -> Iterator[None]:
 
 
 def answer(function: Callable[..., Any], level: int, arguments: Iterable[Any]) -> Any:
-    """Call a function with arrays (0), with tensors (1, 2; see `with_tensors`), or for each pair alone (3)."""
+    """Call a function with arrays (0) or tensors (1, 2; see `with_tensors`), or like these two for each pair (3, 4)."""
     if level < _PAIRS:
         return function(*with_tensors(level, arguments))
-    return import_module("cqs.functions.vmapped").of_each_pair(function, with_tensors(2, arguments))
+    return import_module("cqs.functions.vmapped").of_each_pair(function, with_tensors(level - 2, arguments))
 
 
 def checked_level(
@@ -150,7 +151,7 @@ def checked_level(
     may_be_of_pairs: bool = True,
     returns_tensors: bool = False,
 ) -> int:
-    """Return a level of `answer` at which a function passes some checks: `level`, or 3 if it passes only there.
+    """Return a level of `answer` at which a function passes some checks: `level`, or else one for each pair.
 
     Parameters
     ----------
@@ -167,7 +168,7 @@ def checked_level(
     level : int
         Level to try first.
     may_be_of_pairs : bool
-        Whether level 3 may be tried.
+        Whether levels 3 and 4 may be tried.
     returns_tensors : bool
         Whether the function returns tensors even at level 0. Else it only gets tensors if it fails there.
 
@@ -177,18 +178,23 @@ def checked_level(
         If the function's answer about a pair of query and key depends on the other pairs that it is asked about, or if
         it uses `~` on comparisons of whole numbers.
     """
-    has_vmap = may_be_of_pairs and level < _PAIRS and "torch" in sys.modules
+    has_vmap = may_be_of_pairs and "torch" in sys.modules
     try:
         _check(name, function, answers, sizes, level, has_vmap and (level > 0 or returns_tensors))
     except Exception as error:
         if not has_vmap or "unhashable" in str(error):
             raise
-        try:
-            _check(name, function, answers, sizes, _PAIRS, has_vmap=False)
-        except Exception:
-            raise error from None
-        return _PAIRS
+        for other in range(max(_of_pairs(level), level + 1), LAST_LEVEL + 1):
+            with suppress(Exception):
+                _check(name, function, answers, sizes, other, has_vmap=False)
+                return other
+        raise
     return level
+
+
+def _of_pairs(level: int) -> int:
+    """Return the level that asks about each pair alone, with the same kind of `b` and `h`."""
+    return LAST_LEVEL if level in (2, LAST_LEVEL) else _PAIRS
 
 
 def with_tensors(level: int, arguments: Iterable[Any]) -> list[Any]:
@@ -217,23 +223,23 @@ def _check(
     It is not tried again if only arrays that it uses are others than before, as in each training step.
     """
     identity = _identity_of(function)
-    if (identity, sizes, level) in _TRIED:
+    if (identity, sizes, level, has_vmap) in _TRIED:
         return
     (n_entries, n_heads), (queries, keys) = sizes[:2], map(some_tokens, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
-    if level < 2 and inverts_truths(lambda zero: answers(level, zero, zero, *first)):  # later, `b` and `h` are tensors
+    if _of_pairs(level) == _PAIRS and inverts_truths(lambda zero: answers(level, zero, zero, *first)):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
         raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
-    if has_vmap and _is_of_one_pair(answers, level, queries, keys):
+    last = n_entries - 1, n_heads - 1
+    if has_vmap and level < _PAIRS and any(_is_of_one_pair(answers, level, h, queries, keys) for h in {(0, 0), last}):
         rule, remedy = "answer for each pair of query and key alone", "reduce over axes of your own, as in `.sum(-1)`"
-        raise OptionError.of(name, rule, "a function that reduces over queries or keys", remedy)
+        raise OptionError.of(name, rule, "a function that combines several", remedy)
     pair = _dependent_pair(answers, level, (0, 0), queries, keys, has_vmap)
     if pair is None and n_entries * n_heads > 1:
-        last = n_entries - 1, n_heads - 1
         try:
             pair = _dependent_pair(answers, level, last, queries, keys, has_vmap)
         except Exception:  # ignored if there is no other way: a shorter text may have no answers for its padding
-            if "torch" in sys.modules and _has_answers(lambda: answers(_PAIRS, *last, queries[:, None], keys)):
+            if "torch" in sys.modules and _has_answers(lambda: answers(LAST_LEVEL, *last, queries[:, None], keys)):
                 raise
     if pair is not None:
         rule = "answer for each pair of query and key alone"
@@ -243,18 +249,18 @@ def _check(
     if identity:
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
-        _TRIED.add((identity, sizes, level))
+        _TRIED.add((identity, sizes, level, has_vmap))
 
 
-def _is_of_one_pair(answers: Answers, level: int, queries: Integers, keys: Integers) -> bool:
-    """Whether a function of tensors reduces over the pairs of a block, and works if it is asked about each alone."""
+def _is_of_one_pair(answers: Answers, level: int, head: tuple[int, int], queries: Integers, keys: Integers) -> bool:
+    """Whether a function of tensors combines the pairs of a block, and works if it is asked about each alone."""
 
-    def ask(level: int, n: int, m: int) -> object:
-        return answers(level, 0, 0, np.resize(queries, (n, 1)), np.resize(keys, m))
+    def ask(level: int, rows: Sequence[int], columns: Sequence[int]) -> object:
+        return answers(level, *head, queries.take(rows, mode="wrap")[:, None], keys.take(columns, mode="wrap"))
 
     with suppress(Exception), _no_warnings():
-        is_reduced: bool = import_module("cqs.functions.reductions").reduces_pairs(partial(ask, max(level, 1)))
-        return is_reduced and _has_answers(partial(ask, _PAIRS, 2, 2))
+        is_mixing: bool = import_module("cqs.functions.mixing").mixes_pairs(partial(ask, max(level, 1)))
+        return is_mixing and any(_has_answers(partial(ask, n, (0, 1), (0, 1))) for n in (_PAIRS, LAST_LEVEL))
     return False
 
 
@@ -270,12 +276,13 @@ def _dependent_pair(
 ) -> tuple[int, int] | None:
     """Return a query and a key about which a function answers otherwise alone than in a block, if any are found."""
     together = answers(level, *head, queries[:, None], keys)
-    if level == _PAIRS:
+    if level >= _PAIRS:
         return None
     samples = _samples(queries, keys)
     if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so they are only suspects
         with suppress(Exception), _no_warnings():
-            suspects = np.argwhere(_differ(answers(_PAIRS, *head, queries[:, None], keys), together, together))
+            each = answers(_of_pairs(level), *head, queries[:, None], keys)
+            suspects = np.argwhere(_differ(each, together, together))
             spread = suspects[:: max(len(suspects) // _FEW, 1)][:_FEW]
             samples = [(spread, 2), *samples] if len(suspects) else []
     for places, least in samples:
@@ -321,6 +328,7 @@ def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:
     except ValueError:  # a variable without a value
         return ()
     used_values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    plain = [x for x in used_values if not (hasattr(x, "dtype") and hasattr(x, "shape"))]
+    used_values += [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
+    plain = [x for x in used_values if not (isinstance(x, ModuleType) or (hasattr(x, "dtype") and hasattr(x, "shape")))]
     is_known = all(x is None or isinstance(x, bool | int | float | str) for x in plain)
     return (function.__code__, *plain) if is_known else ()

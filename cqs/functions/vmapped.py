@@ -19,16 +19,17 @@ def of_each_pair(function: Callable[..., Array], arguments: Sequence[Array]) -> 
     ----------
     function : callable
         Function that gets tensors without axes, and returns one.
-    arguments : sequence of tensor
-        Tensors that broadcast to the shape of the result.
+    arguments : sequence of tensor or int
+        Tensors that broadcast to the shape of the result. Whole numbers are passed on as they are.
     """
-    shape = np.broadcast_shapes(*(tuple(x.shape) for x in arguments))
-    sizes = [(1,) * (len(shape) - x.ndim) + tuple(x.shape) for x in arguments]
+    shapes = [() if isinstance(x, int) else tuple(x.shape) for x in arguments]
+    shape = np.broadcast_shapes(*shapes)
+    sizes = [(1,) * (len(shape) - len(own)) + own for own in shapes]
     for axis in reversed(range(len(shape))):
         if shape[axis] != 1:
             function = torch.vmap(function, tuple(None if size[axis] == 1 else 0 for size in sizes))
     with _Indexing():
-        return function(*(x.squeeze() for x in arguments)).reshape(shape)
+        return function(*(x if isinstance(x, int) else x.squeeze() for x in arguments)).reshape(shape)
 
 
 class _Indexing(TorchFunctionMode):

@@ -7,13 +7,16 @@ from math import prod
 import numpy as np
 
 from cqs.functions.probing import some_tokens
+from cqs.masks.algebra import outline_of
 from cqs.masks.mask import Mask
+from cqs.masks.runs import merged
 from cqs.types import Integers
 
 __all__ = ["sample_of", "some_heads", "some_pairs"]
 
 _MOST_HEADS = 8
-_WHOLE_ROWS, _KEYS_AT_ONCE = 8, 4096
+_WHOLE_ROWS, _QUERIES_OF_A_ROW = 8, 64  # at most one row in 64 is evaluated, so that this takes little time
+_PAIRS_AT_ONCE = 2048  # so few that PyTorch uses one thread: their number may change last bits
 
 
 def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
@@ -23,25 +26,28 @@ def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
 
 
 def some_pairs(
-    heads: tuple[int, ...], n_queries: int, n_keys: int
+    mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int
 ) -> Iterator[tuple[tuple[int, ...], Integers, Integers]]:
     """Yield blocks of pairs, each as an index into `heads`, which is `(*B, H)`, queries `(n, 1)` and keys `(m,)`.
 
-    They are scattered pairs of up to 8 heads, and 8 whole rows of the first. Those have edges of a sparse graph.
+    They are scattered pairs of up to 8 heads, and for up to 8 rows of the first, all keys that a bound mask may show.
+    Those have edges of a sparse graph.
     """
     if 0 in (*heads, n_queries, n_keys):
         return
     for head in some_heads(heads):
         yield head, some_tokens(n_queries)[:, None], some_tokens(n_keys)
-    rows = np.unique(np.arange(1, _WHOLE_ROWS + 1) * (n_queries - 1) // _WHOLE_ROWS)
-    for start in range(0, n_keys, _KEYS_AT_ONCE):
-        yield (0,) * len(heads), rows[:, None], np.arange(start, min(start + _KEYS_AT_ONCE, n_keys))
+    first, n_rows = (0,) * len(heads), min(n_queries // _QUERIES_OF_A_ROW, _WHOLE_ROWS)
+    rows, outline = [(n + 1) * n_queries // n_rows - 1 for n in range(n_rows)], outline_of(mask).at(first)
+    for keys in merged([part for i in rows for part in outline.reach(range(i, i + 1), range(n_keys))]):
+        for start in keys[:: _PAIRS_AT_ONCE // n_rows]:
+            yield first, np.array(rows)[:, None], np.arange(start, min(start + _PAIRS_AT_ONCE // n_rows, keys.stop))
 
 
 def sample_of(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> str:
     """Return a hash of what a bound mask answers for `some_pairs`."""
     hasher = sha256()
     with np.errstate(all="ignore"):
-        for head, queries, keys in some_pairs(heads, n_queries, n_keys):
+        for head, queries, keys in some_pairs(mask, heads, n_queries, n_keys):
             hasher.update(mask.at(head).visible(queries, keys).tobytes())
     return hasher.hexdigest()

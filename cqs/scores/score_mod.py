@@ -83,17 +83,18 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     level = tensors_needed(score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
     try:
         new = answer(score_mod, level, arguments) if level > 0 else None
-        of_head(called(level), 0, 0, scores, *tokens)
+        returns_tensors = is_tensor(of_head(called(level), 0, 0, scores, *tokens))
     except Exception:  # raised again when it is used, unless it is written for another device
         return called(level)
     if getattr(new, "requires_grad", False) and not isinstance(score_mod, Capturing):
         raise OptionError.of("score_mod", *LOST)
     function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
-    is_of_tensors = least > 0  # as in FlexAttention; with arrays, `scores - scores.max()` is a mistake
+    is_of_tensors = level > 0 or returns_tensors  # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     heads = prod(problem.batch), problem.n_heads
     n_entries, n_heads = (n if uses_argument(function, place) else 1 for place, n in enumerate(heads, 1))
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
-    return called(checked_level("score_mod", function, answers, sizes, level, may_be_of_pairs=is_of_tensors))
+    kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors}
+    return called(checked_level("score_mod", function, answers, sizes, level, **kind))
 
 
 def made_up(

@@ -166,7 +166,7 @@ def plan_without_budget(
 ) -> Plan:
     """Return the plan of attention itself. Raise a `BudgetError` if it reads more from disk than the machine holds."""
     plan = cached_plan(scheduler, problem)
-    if not plan.setting.executor_workers and any(x.is_staged for x in inputs.values()):
+    if not plan.setting.executor_workers and (inputs["q"].is_staged or inputs["k"].is_staged):
         usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
         check_memory(problem, usual.projected_bytes)
     return plan
