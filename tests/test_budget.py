@@ -163,7 +163,7 @@ def test_budgets_that_are_none_are_refused(memory: object) -> None:
 
 def test_a_budget_that_is_too_small_says_what_would_do_and_how() -> None:
     x = np.zeros((4, 4000, 64), np.float32)
-    with pytest.raises(BudgetError, match=r"at least [\d.]+ MiB .*got 1\.0 MiB; raise it, or give `out=`"):
+    with pytest.raises(BudgetError, match=r"at least [\d.]+ MiB .*got 1\.0 MiB; raise it, or give .* as `out=`"):
         cqs.attention(x, x, x, memory="1 MiB")
     with pytest.raises(BudgetError, match=r"got 5\.0 MiB; raise it, or leave `workers` out"):
         cqs.attention(x, x, x, memory="5 MiB", workers=1)

@@ -197,3 +197,13 @@ def test_ties_on_the_diagonal_are_not_taken_for_dependence(seed: int) -> None:
     y = np.random.default_rng(seed).standard_normal((T, 64), np.float32)
     y /= np.linalg.norm(y, axis=1, keepdims=True)
     cqs.plan(X, X, X, mask=Predicate(lambda b, h, q, k: y[q[:, 0]] @ y[k].T >= 1))
+
+
+@pytest.mark.parametrize("kernel", ["numpy", "blockwise", "reference"])
+def test_scores_are_a_matrix_that_pairs_can_index(kernel: str) -> None:
+    def causal(scores: np.ndarray, b: int, h: int, q_idx: np.ndarray, k_idx: np.ndarray) -> np.ndarray:
+        scores[k_idx > q_idx] = -np.inf
+        return scores
+
+    x = np.random.default_rng(0).standard_normal((2, 3, 50, 8), dtype=np.float32)
+    cqs.testing.assert_exact(cqs.attention(x, x, x, score_mod=causal, kernel=kernel), x, x, x, is_causal=True)

@@ -71,6 +71,8 @@ class _Noting(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
         name, result = getattr(func, "__name__", ""), func(*args, **(kwargs or {}))
+        if torch.compiler.is_compiling():  # of a compiled function, whose graph this would break
+            return result
         taken, returned = _tensors_in((args, kwargs)), _tensors_in(result)
         if returned and not name.startswith(("new_", "empty")) and name not in _OF_TYPE_ALONE:
             is_small = returned[0].numel() <= _MOST_COMPARED and returned[0].layout == torch.strided

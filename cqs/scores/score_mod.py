@@ -163,15 +163,15 @@ class OfTensors:
 
 
 def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_idx: Array) -> Array:
-    """Call a `score_mod` for one head, and check the shape of its result."""
+    """Call a `score_mod` with the scores of one head as a matrix, and check the shape of its result."""
+    n_axes = scores.ndim - 2
+    assert prod(scores.shape[:n_axes]) == 1, "kernels are called head by head"
+    matrix = scores[(0,) * n_axes + (...,)] if n_axes else scores
     with of_arrays("score_mod", "be a function of (score, b, h, q_idx, k_idx)"):
-        new = score_mod(scores, b, h, q_idx, k_idx)
+        new = score_mod(matrix, b, h, q_idx, k_idx)
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
     shape = tuple(getattr(new, "shape", ()))
-    if len(shape) == 2 < scores.ndim:  # of a function that does not use the scores
-        new = new[(None,) * (scores.ndim - 2)]
-        shape = tuple(new.shape)
-    if shape != tuple(scores.shape):
-        rule, got = f"return scores of the shape it is given, {tuple(scores.shape)}", shape or type(new)
+    if shape != tuple(matrix.shape):
+        rule, got = f"return scores of the shape it is given, {tuple(matrix.shape)}", shape or type(new)
         raise ShapeError.of("score_mod", rule, got, "index by `q_idx` and `k_idx` alone")
-    return new
+    return new[(None,) * n_axes + (...,)] if n_axes else new
