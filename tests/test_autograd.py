@@ -8,7 +8,7 @@ import pytest
 import cqs
 from cqs.autograd import attention, passes
 from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, ShapeError
-from cqs.masks import Causal, SlidingWindow
+from cqs.masks import Causal, Dense, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact
 
@@ -297,3 +297,18 @@ def test_keys_that_a_batch_shares_are_converted_once(is_autocast: bool, monkeypa
         )
         torch.testing.assert_close(cqs.autograd.attention(q, k, k, **options), due)
     assert set(strides) == {0}
+
+
+def test_every_array_of_a_mask_may_change_before_the_backward_pass() -> None:
+    x, seen = torch.randn(2, 40, 8, requires_grad=True), np.tri(40, dtype=bool)
+    constant = Dense(np.broadcast_to(True, (40, 40)))
+    outputs = attention(x, x, x, mask=constant & Dense(seen) & constant), attention(x, x, x, is_causal=True)
+    seen[...] = True
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+def test_the_array_behind_a_read_only_mask_may_change_before_the_backward_pass() -> None:
+    x, seen = torch.randn(2, 300, 8, requires_grad=True), np.arange(300) < 200
+    outputs = [attention(x, x, x, mask=np.broadcast_to(keys, (2, 300, 300))) for keys in (seen, seen.copy())]
+    seen[190:] = False
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))

@@ -8,9 +8,11 @@ import h5py
 import numpy as np
 import pytest
 import zarr
+from systems import link
 
 import cqs
 from cqs.errors import CQSError, OptionError, OutputError, SourceError
+from cqs.sources import NpyOutput
 
 Q, K, V = np.random.default_rng(0).standard_normal((3, 2, 3000, 32), dtype=np.float32)
 EXACT = cqs.attention(Q, K, V)
@@ -124,3 +126,61 @@ def test_a_pipe_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "q.npy")
     with pytest.raises(CQSError, match="a pipe; write it to a file"):
         cqs.attention(tmp_path / "q.npy", K, V)
+
+
+def test_maps_of_one_file_are_compared_by_their_places_in_it(tmp_path: Path) -> None:
+    np.stack([Q, K, V]).tofile(path := tmp_path / "all.bin")
+    whole, second = np.memmap(path, "f4", "r", shape=(3, *K.shape)), np.memmap(path, "f4", "r+", K.nbytes, K.shape)
+    with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+        cqs.attention(Q, whole[1], V, out=second, workers=7)
+    cqs.attention(whole[0], K, whole[2], out=second, workers=7)
+    np.testing.assert_allclose(second, cqs.attention(Q, K, V), atol=1e-6)
+
+
+def test_an_output_that_an_input_in_another_file_is_a_view_of_is_refused(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "k.h5", "w") as file, h5py.File(tmp_path / "view.h5", "w") as other:
+        file["k"] = K
+        layout = h5py.VirtualLayout(K.shape, K.dtype)
+        layout[...] = h5py.VirtualSource("k.h5", "k", K.shape)
+        with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+            cqs.attention(Q, other.create_virtual_dataset("view", layout), V, out=file["k"], memory="4 MiB")
+
+
+def test_an_output_that_is_an_input_is_found_behind_a_link_to_its_file(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "k.h5", "w") as file:
+        file["k"] = K
+        link(tmp_path / "link.h5", tmp_path / "k.h5")
+        layout = h5py.VirtualLayout(K.shape, K.dtype)
+        layout[...] = h5py.VirtualSource("link.h5", "k", K.shape)
+        with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+            cqs.attention(Q, file.create_virtual_dataset("view", layout), V, out=file["k"], memory="4 MiB")
+
+
+def test_a_run_that_fails_leaves_the_file_of_a_run_that_took_over(tmp_path: Path) -> None:
+    first = NpyOutput.create(tmp_path / "out.npy", V.shape, V.dtype)
+    (tmp_path / "out.npy.unfinished").unlink()  # as a second run does where locks have no effect
+    second = NpyOutput.create(tmp_path / "out.npy", V.shape, V.dtype)
+    second.write(None, 0, V.shape[1], V)
+    first.abandon()
+    assert np.array_equal(second.finish(), V)
+
+
+@pytest.mark.parametrize(("given", "out"), [("view of view", "k"), ("view", "link"), ("view of view", "view")])
+def test_an_output_is_found_behind_several_views_and_under_another_name(tmp_path: Path, given: str, out: str) -> None:
+    with h5py.File(tmp_path / "k.h5", "w") as file:
+        file["k"], file["other"] = K, K
+        file["link"] = file["k"]
+        for name, source in (("view", "k"), ("view of view", "view")):
+            layout = h5py.VirtualLayout(K.shape, K.dtype)
+            layout[...] = h5py.VirtualSource(file[source])
+            file.create_virtual_dataset(name, layout)
+        with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+            cqs.attention(Q, file[given], V, out=file[out])
+        np.testing.assert_allclose(cqs.attention(Q, file[given], V, out=file["other"]), EXACT, atol=1e-6)
+
+
+def test_an_output_is_found_behind_other_strides(tmp_path: Path) -> None:
+    np.save(path := tmp_path / "k.npy", K)
+    k = np.lib.stride_tricks.as_strided(np.load(path, mmap_mode="r"))
+    with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+        cqs.attention(Q, k, V, out=np.load(path, mmap_mode="r+"))

@@ -6,7 +6,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Literal, Never, Unpack, overload
 
-from cqs.backend.arrays import is_tensor, may_have_derivative
+from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
@@ -167,4 +167,4 @@ def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:
     if mask is None or (is_tensor(mask) and not is_causal_bias(mask)):
         return mask
     rule = as_mask("mask", mask)
-    return deepcopy(rule) if any(array.flags.writeable for array in rule.arrays) else rule
+    return deepcopy(rule) if any(x.flags.writeable for array in rule.arrays for x in viewed_by(array)) else rule

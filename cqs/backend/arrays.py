@@ -48,6 +48,7 @@ __all__ = [
     "refuse_gradients",
     "row_dots",
     "usual_threads",
+    "viewed_by",
     "without_gradients",
 ]
 
@@ -284,6 +285,14 @@ def is_out_of_memory(error: BaseException) -> bool:
     if isinstance(error, (MemoryError, of_torch)):
         return True
     return isinstance(error, RuntimeError) and any(status in str(error) for status in _OUT_OF_MEMORY)
+
+
+def viewed_by(array: Any) -> Iterator[npt.NDArray[Any]]:
+    """Yield a NumPy array, the array that it is a view of, and so on; nothing for other objects."""
+    while hasattr(array, "__array_interface__") and hasattr(array, "base"):  # `as_strided` puts an object in between
+        if isinstance(array, np.ndarray):
+            yield array
+        array = array.base
 
 
 def overlaps_itself(array: Array) -> bool:

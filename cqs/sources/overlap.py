@@ -2,13 +2,14 @@
 
 import os
 from collections.abc import Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
-from cqs.backend.arrays import may_overlap
+from cqs.backend.arrays import may_overlap, viewed_by
 from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
 from cqs.sources.npy import NpyInput
@@ -41,7 +42,7 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
         array = getattr(x, "array", x)
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
-        arrays = [array, *_sources_of(array)]
+        arrays = [x for source in (array, *_sources_of(array)) for x in _with_viewed(source, out)]
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
         if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
             rule = f"not be an input: `{name}` is still read while it is written"
@@ -53,6 +54,20 @@ def _sources_of(array: Any) -> list[Any]:
     graph = array.__dask_graph__() if hasattr(array, "__dask_graph__") else None
     layers = (layer for layer in getattr(graph, "layers", {}).values() if layer.is_materialized())
     return [x for layer in layers for x in layer.values() if hasattr(x, "shape")]
+
+
+def _with_viewed(array: Any, out: Any) -> list[Any]:
+    """Return an array, and the datasets that it is a virtual dataset of, at any depth, in its file or that of `out`."""
+    if not getattr(array, "is_virtual", False):
+        return [array]
+    files, found = [x.file for x in (array, out) if file_of(x) is not None], [array]
+    for dataset in found:  # which grows
+        for path in _places_of(dataset)[1:]:
+            for file, parent in product(files, path.parents):
+                if parent.is_file() and parent.samefile(file.filename):
+                    source = file.get(path.relative_to(parent).as_posix())
+                    found += [source] if source is not None and source not in found else []
+    return found
 
 
 def _places_of(array: Any) -> list[Path]:
@@ -86,10 +101,7 @@ def _is_same(out: Any, array: Any) -> bool:
 
 def _mapped(array: Any) -> Any:
     """Return the memory-mapped file that an array is a view of, or None."""
-    mapped = None
-    while isinstance(array, np.ndarray):
-        mapped = array if isinstance(array, np.memmap) else mapped
-        array = array.base
+    mapped = next((x for x in reversed([*viewed_by(array)]) if isinstance(x, np.memmap)), None)
     return mapped if isinstance(getattr(mapped, "filename", None), (str, os.PathLike)) else None
 
 
