@@ -291,3 +291,19 @@ def test_another_sparse_graph_in_the_backward_pass_is_noticed(kind: str, seed: i
     edges = edges & (torch.rand(2000, 2000) < 0.7)
     with pytest.raises(OptionError, match=f"`{kind}` must not change before gradients"):
         out.sum().backward()
+
+
+def test_a_small_change_of_a_constant_tensor_is_noticed() -> None:
+    x, times = torch.randn(1, 300, 4, requires_grad=True), torch.full((300, 300), 1e6)
+    out = attention(x, x, x, score_mod=lambda score, b, h, i, j: score + (times[i, j] - 1e6))
+    times[3, 107] += 4
+    with pytest.raises(OptionError, match="`score_mod` must not change"):
+        out.sum().backward()
+
+
+def test_a_trained_tensor_of_the_last_head_that_is_exchanged_is_noticed() -> None:
+    x, weights = torch.randn(2, 12, 4), [torch.ones((), requires_grad=True) for _ in range(2)]
+    out = attention(x, x, x, score_mod=lambda score, b, h, i, j: score * weights[h])
+    weights[1] = torch.ones(())
+    with pytest.raises(OptionError, match="`score_mod` must not change"):
+        out.sum().backward()

@@ -228,3 +228,10 @@ def test_operators_are_what_they_say() -> None:
 
     q, k, v = numbers(2, 10, 8), numbers(2, 12, 8), numbers(2, 12, 4)
     torch.library.opcheck(operators.attention, (q, k, v, None, None, None, [3], [], '{"workers": {"whole": 0}}'))
+
+
+def test_an_operator_follows_autocast() -> None:
+    x = torch.randn(2, 12, 8)
+    compiled = torch.compile(lambda x: cqs.autograd.attention(x, x, x), backend="aot_eager", fullgraph=True)
+    with torch.autocast("cpu", torch.bfloat16):
+        torch.testing.assert_close(compiled(x), cqs.autograd.attention(x, x, x))

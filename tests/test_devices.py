@@ -14,6 +14,7 @@ from slow_device import SlowDevice, on_host
 
 import cqs
 from cqs.backend import Device, HostDevice
+from cqs.backend.arrays import namespace_of
 from cqs.errors import BackendError, BudgetError, CQSError, OptionError
 from cqs.events import BytesUploaded, TaskRetried
 from cqs.masks import Causal, Documents, SlidingWindow
@@ -278,3 +279,13 @@ def test_devices_are_known_by_what_they_can_do() -> None:
     assert isinstance(HostDevice(), Device)
     assert isinstance(SlowDevice(), Device)
     assert not isinstance(0, Device)
+
+
+def test_rows_of_16_bits_are_rounded_after_sink_logits_are_added() -> None:
+    torch = pytest.importorskip("torch")
+    torch_device = HostDevice(namespace_of(x=torch.ones(1)), "cpu")
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 100, 8)).astype(np.float16)
+    sinks = np.float32([4, 5])
+    found = cqs.attention(q, k, v, sink_logits=sinks, devices=[torch_device], workers=7)
+    exact = cqs.attention(*(x.astype(float) for x in (q, k, v)), sink_logits=sinks.astype(float))
+    assert np.mean(found != exact.astype(np.float16)) < 0.02

@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 from problems import ON_NUMPY, dout_for
 
 import cqs
-from cqs.errors import CQSError
+from cqs.errors import CQSError, OptionError
 from cqs.masks import Causal, Documents, KeyLengths, Mask
+from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
 ROWS = [[40, 1, 0, 79], [120], [7, 100]]  # the last entry has padding
@@ -144,3 +145,9 @@ def test_a_long_document_among_short_ones_loads_one_worker_as_the_concepts_say()
     lengths = [4096] + [256] * 128
     loads = cqs.plan(*[(1, sum(lengths), 64)] * 3, workers=57, mask=Documents(lengths)).loads()
     assert round(57 * max(loads) / sum(loads), 1) == 5.7
+
+
+def test_distances_are_refused_if_the_documents_of_one_entry_are_not_aligned() -> None:
+    x, mask = np.ones((2, 1, 10, 4), np.float32), Documents([[4, 6], [4, 6]], [[4, 6], [6, 4]])
+    with pytest.raises(OptionError, match="`bias` must not depend on distances"):
+        cqs.attention(x, x, x, mask=mask, bias=ALiBi.standard(1))

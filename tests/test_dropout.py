@@ -193,3 +193,22 @@ def test_a_constant_bias_of_16_bits_is_not_copied(monkeypatch: pytest.MonkeyPatc
     expected, widen = attention(*x, bias=bias.float(), dropout_p=0.5, seed=1), torch.Tensor.float
     monkeypatch.setattr(torch.Tensor, "float", lambda x: pytest.fail("copied") if x is bias else widen(x))
     assert torch.equal(attention(*x, bias=bias, dropout_p=0.5, seed=1), expected)
+
+
+@pytest.mark.parametrize("options", [{"softcap": 2.0}, {"scale": 1e-4}, {"scale": 1e-4, "sink_logits": -1e9}], ids=str)
+def test_rows_that_a_large_bias_hides_have_equal_weights(options: dict[str, Any]) -> None:
+    torch.manual_seed(0)
+    (q, k), v, n_sinks = 20 * torch.randn(2, 1, 12, 8), torch.randn(1, 12, 8), "sink_logits" in options
+    given = options | ({"sink_logits": torch.tensor([-1e9])} if n_sinks else {})
+    found = attention(q, k, v, bias=torch.full((12, 12), -1e9), dropout_p=0.5, seed=1, **given)
+    seen = Random(0.5, 1).bind((), 1, 12, 12).at((0,)).block(range(12), range(12))
+    torch.testing.assert_close(found, torch.from_numpy(seen) / 0.5 / (12 + n_sinks) @ v)
+
+
+def test_the_gradient_of_a_bias_of_16_bits_is_rounded_once() -> None:
+    torch.manual_seed(0)
+    (q, k, v), bias = torch.randn(3, 2, 40, 8).bfloat16(), torch.randn(40, 40).bfloat16().requires_grad_()
+    wide = bias.detach().float().requires_grad_()
+    for inputs, given in (((q, k, v), bias), ((q.float(), k.float(), v.float()), wide)):
+        attention(*inputs, bias=given, dropout_p=0.3, seed=1).sum().backward()
+    assert torch.equal(bias.grad, wide.grad.bfloat16())

@@ -1,5 +1,7 @@
 """Masks of Hugging Face's transformers become rules of `cqs.masks`, which need no T x S array."""
 
+from typing import Any
+
 import numpy as np
 import pytest
 
@@ -215,3 +217,34 @@ def test_an_unknown_function_needs_no_array_if_queries_see_consecutive_keys(
     assert isinstance(found, Mask) == is_rule
     rule = as_mask("mask", found).bind((2,), 1, 25, 28)
     assert np.array_equal([rule.at((b, 0)).block(range(25), range(28)) for b in range(2)], expected[:, 0])
+
+
+def unusual_functions() -> dict[str, Any]:
+    masks, texts = transformers.masking_utils, torch.tensor([[0] * 11 + [1] * 19] * 2)
+    if not hasattr(masks, "remap_positions_for_packed_sequence"):
+        return {}
+    positions = torch.cat([torch.arange(11), torch.arange(19)]).expand(2, 30)
+    packed, remap = masks.packed_sequence_mask_function, masks.remap_positions_for_packed_sequence
+    chunks = masks.chunked_causal_mask_function(4, torch.zeros(2, dtype=torch.long))
+    return {
+        "positions without texts": remap(masks.causal_mask_function, positions),
+        "chunks in texts": masks.and_masks(remap(chunks, positions), packed(texts)),
+        "only first keys differ": lambda b, h, q, k: (k <= q) & (k >= 3 * b),
+        "only earlier texts differ": packed(torch.tensor([[0] * 11 + [1] * 19, [0] * 5 + [1] * 25])),
+        "a text goes on later": packed(torch.tensor([[1] * 5 + [0] * 6 + [1] * 19] * 2)),
+    }
+
+
+@pytest.mark.parametrize("name", unusual_functions())
+def test_rules_show_what_transformers_shows(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.huggingface.masks._MOST_PAIRS", 400)
+    given = {
+        "batch_size": 2,
+        "q_length": 15,
+        "kv_length": 30,
+        "q_offset": 15,
+        "mask_function": unusual_functions()[name],
+    }
+    expected = transformers.masking_utils.sdpa_mask(**given, allow_is_causal_skip=False)
+    rule = as_mask("mask", mask_of(**given).cqs_mask).bind((2,), 1, 15, 30)
+    assert np.array_equal([rule.at((b, 0)).block(range(15), range(30)) for b in range(2)], expected[:, 0])

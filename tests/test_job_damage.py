@@ -14,6 +14,7 @@ from systems import IS_WINDOWS
 import cqs
 from cqs import ArraySource
 from cqs.engines import LocalEngine
+from cqs.errors import SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
 from cqs.sources.files import hold
@@ -186,3 +187,15 @@ def test_a_result_that_another_run_is_writing_is_left_to_it(qkv: Arrays, job: Pa
     finally:
         os.close(held)
     assert cqs.work(*qkv, job=job) == 0
+
+
+def test_a_result_that_is_exchanged_during_a_run_is_not_merged(qkv: Arrays, job: Path) -> None:
+    cqs.attention(*qkv, workers=7, job=job)
+    cqs.attention(*qkv, workers=7, scale=1.0, job=(other := job.with_name("other.job")))
+
+    def exchange(event: object) -> None:
+        if isinstance(event, cqs.events.ResultLoaded) and event.task == 0:
+            shutil.copy(other / "results" / "000006.npz", job / "results")
+
+    with pytest.raises(SourceError, match="of another job"):
+        cqs.attention(*qkv, job=job, on_event=exchange)

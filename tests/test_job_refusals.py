@@ -18,6 +18,7 @@ from cqs.jobs import JobDirectory, Manifest
 from cqs.masks import Causal, Dense, Documents, SlidingWindow
 from cqs.schedule import Plan
 from cqs.scores import ALiBi
+from cqs.sources import NpyInput
 from cqs.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -289,3 +290,55 @@ def test_one_token_that_is_written_through_an_open_memory_map_is_noticed(tmp_pat
     x[:, 5] = 100
     with pytest.raises(OptionError, match="started with another `q`"):
         cqs.attention(path, path, path, job=tmp_path / "job")
+
+
+def test_the_bias_of_every_head_counts(qkv: Arrays, job: Path) -> None:
+    bias = np.zeros((4, 1, 300), np.float32)
+    cqs.work(*qkv, workers=7, bias=bias, job=job, tasks=[0])
+    bias[-1, 0, 7] = 5
+    with pytest.raises(OptionError, match="with `bias`"):
+        cqs.attention(*qkv, bias=bias, job=job)
+
+
+@pytest.mark.parametrize("name", ["softcap", "bias"])
+def test_an_option_that_is_left_out_later_is_refused(qkv: Arrays, job: Path, name: str) -> None:
+    options: dict[str, Any] = {"softcap": 2.0, "bias": ALiBi.standard(4)}
+    cqs.work(*qkv, workers=7, **options, job=job, tasks=[0])
+    with pytest.raises(OptionError, match=f"with `{name}` .*, got none"):
+        cqs.attention(*qkv, **options | {name: None}, job=job)
+
+
+def test_a_file_that_is_read_in_another_way_is_another_input(tmp_path: Path, qkv: Arrays, job: Path) -> None:
+    class Patched(NpyInput):
+        def read(self, lead: Any, start: int, stop: int, *more: Any, **options: Any) -> np.ndarray:
+            return super().read(lead, start, stop, *more, **options) * (np.arange(start, stop) != 5)[:, None]
+
+    cqs.work(tmp_path / "q.npy", *qkv[1:], workers=7, job=job, tasks=[0])
+    with pytest.raises(OptionError, match="another `q`"):
+        cqs.attention(Patched(tmp_path / "q.npy"), *qkv[1:], job=job)
+
+
+def test_the_last_head_of_a_file_may_be_rewritten_without_a_new_time(tmp_path: Path, qkv: Arrays, job: Path) -> None:
+    path = tmp_path / "q.npy"
+    cqs.work(path, *qkv[1:], workers=7, job=job, tasks=[0])
+    times, mapped = path.stat(), np.load(path, mmap_mode="r+")
+    mapped[-1] += 1
+    mapped.flush()
+    os.utime(path, ns=(times.st_atime_ns, times.st_mtime_ns))
+    with pytest.raises(OptionError, match="another `q`"):
+        cqs.attention(path, *qkv[1:], job=job)
+
+
+def test_a_directory_with_results_of_somebody_else_is_refused(qkv: Arrays, job: Path) -> None:
+    (job / "results").mkdir(parents=True)
+    np.savez(job / "results" / "000000.npz", losses=[3, 2, 1])
+    with pytest.raises(OptionError, match="be new, or the directory of a job"):
+        cqs.attention(*qkv, job=job)
+    assert list(np.load(job / "results" / "000000.npz")) == ["losses"]
+
+
+def test_axes_that_were_broadcast_by_the_caller_are_told_apart(qkv: Arrays, job: Path) -> None:
+    shift = np.arange(300, dtype=np.float32)
+    cqs.work(*qkv, workers=7, bias=np.broadcast_to(shift, (300, 300)), job=job, tasks=[0])
+    with pytest.raises(OptionError, match="with `bias`"):
+        cqs.attention(*qkv, bias=np.broadcast_to(shift[:, None], (300, 300)), job=job)
