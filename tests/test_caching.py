@@ -2,8 +2,13 @@
 
 import threading
 from dataclasses import dataclass
+from typing import Any
 
+import numpy as np
+
+import cqs
 from cqs.caching import BoundedCache, lazy_property
+from cqs.masks import Mask
 
 
 @dataclass(frozen=True)
@@ -74,3 +79,19 @@ def test_lists_are_remembered_as_long_as_they_are_few() -> None:
     few.get("other", lambda: make(4))
     few.get("other", lambda: make(4))
     assert made == [4, 9, 9, 0, 4, 4]
+
+
+def test_plans_are_not_kept_for_a_mask_of_a_users_class() -> None:
+    class First(Mask):
+        n = 10
+
+        def visible(self, q_idx: Any, k_idx: Any) -> Any:
+            return (k_idx < self.n) & (q_idx >= 0)
+
+        def edges(self, queries: Any) -> Any:
+            return np.full((len(queries), 1), self.n)
+
+    x, first = np.random.default_rng(0).standard_normal((1, 70, 4)), First()
+    for first.n in (10, 50):
+        out = cqs.attention(x, x, x, mask=~first, workers=7)
+        np.testing.assert_allclose(out, cqs.attention(x, x[:, first.n :], x[:, first.n :]), atol=1e-12)

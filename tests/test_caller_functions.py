@@ -207,3 +207,26 @@ def test_scores_are_a_matrix_that_pairs_can_index(kernel: str) -> None:
 
     x = np.random.default_rng(0).standard_normal((2, 3, 50, 8), dtype=np.float32)
     cqs.testing.assert_exact(cqs.attention(x, x, x, score_mod=causal, kernel=kernel), x, x, x, is_causal=True)
+
+
+@pytest.mark.parametrize("rest", [", on=ON: s - on * s.max()", ": s - ON * s.max()"], ids=["default", "global"])
+def test_a_function_is_tried_again_if_a_default_or_a_global_has_changed(rest: str) -> None:
+    def of(on: Any) -> Any:
+        return eval(f"lambda s, b, h, i, j{rest}", {"ON": on})
+
+    x = np.random.default_rng(0).standard_normal((1, 50, 4))
+    cqs.attention(x, x, x, score_mod=of(np.int64(0)))
+    with pytest.raises(OptionError, match="`score_mod` must answer for each pair of query and key alone"):
+        cqs.attention(x, x, x, score_mod=of(np.int64(1)))
+
+
+def test_a_head_that_only_an_inner_function_uses_counts() -> None:
+    def sees(b: int, h: int, i: Any, j: Any) -> Any:
+        def length() -> int:
+            return 10 + 10 * h
+
+        return j < length()
+
+    x = np.random.default_rng(0).standard_normal((4, 50, 4))
+    due = cqs.attention(x, x, x, mask=np.arange(50) < 10 + 10 * np.arange(4)[:, None, None])
+    np.testing.assert_allclose(cqs.attention(x, x, x, mask=Predicate(sees)), due, atol=1e-12)

@@ -224,3 +224,8 @@ def test_a_lift_that_claims_more_than_its_ruler_measures_does_not_hold(monkeypat
     monkeypatch.setattr("cqs.quorum.constructions.lifts.reach_of_ruler", lambda ruler: 10)
     with pytest.raises(CertificateError, match=r"the ruler R = .* measures every length from 1 to 10"):
         check_all(built.steps())
+
+
+def test_a_base_that_misses_a_single_residue_is_no_cover() -> None:
+    with pytest.raises(CertificateError, match="theta"):
+        Certificate(8, (0, 1, 3), Listed(8, (0, 1, 3))).verify()  # 4 is its own negative

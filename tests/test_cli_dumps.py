@@ -1,6 +1,7 @@
 """What a kernel has dumped, in its own dtype and layout, is checked as it is; and failures name likely reasons."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -129,3 +130,36 @@ def test_other_names_and_dtypes_are_refused(cli: Run, tmp_path: Path) -> None:
     save(tmp_path / "whole.safetensors", arrays | {"k": np.zeros(3, np.int8)})
     assert_refused(cli("verify whole.safetensors"), "`k` must have one of the types", "I8")
     assert_refused(cli("run few.safetensors few.safetensors few.safetensors -o x.npy"), "give it alone")
+
+
+def test_gradients_that_follow_from_a_wrong_forward_pass_fail(cli: Run, tmp_path: Path) -> None:
+    arrays = dumped(np.float32)
+    arrays |= {"dout": arrays["v"] ** 2, "lse": arrays["lse"] + np.float32(0.01)}
+    arrays |= zip(("dq", "dk", "dv"), cqs.attention_backward(**arrays, is_causal=True), strict=True)
+    save(tmp_path / "dump.npz", arrays)
+    code, text, _ = cli("verify dump.npz --causal --json")
+    assert (code, json.loads(text)["passed"], json.loads(text)["dk"]["passed"]) == (1, False, True)
+
+
+def test_a_safetensors_file_must_not_change_during_a_run(
+    cli: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(tmp_path / "x.safetensors", dumped(np.float32))
+    os.utime("x.safetensors", (0, 0))  # the clock of files is coarse
+
+    def change(*_: object) -> None:
+        with open("x.safetensors", "r+b") as file:
+            file.seek(-4, os.SEEK_END)
+            file.write(np.float32(5).tobytes())
+
+    monkeypatch.setattr("cqs.cli.run.load_kernel", change)
+    code, _, err = cli("run x.safetensors -o out.npy")
+    assert (code, Path("out.npy").exists()) == (2, False)
+    assert "changed while it was read" in " ".join(err.split())
+
+
+def test_offsets_before_the_data_are_refused(cli: Run, tmp_path: Path) -> None:
+    entry = {"dtype": "F32", "shape": [1, 2, 2], "data_offsets": [-32, -16]}
+    header = json.dumps(dict.fromkeys("qkv", entry)).encode()
+    (tmp_path / "x.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + bytes(32))
+    assert_refused(cli("run x.safetensors -o out.npy"), "must be a complete .safetensors file")

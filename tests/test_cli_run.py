@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import zarr
 from command_line import INPUTS, Run, assert_refused, files
 from systems import link, needs_unix
 
@@ -302,3 +303,17 @@ def test_run_finds_what_is_at_home(cli: Run, qkv: Any, tmp_path: Path, monkeypat
     assert cli("run ~/q.npy ~/k.npy ~/v.npy --out=~/out.npy -q --workers 1e1") == (0, "", "")
     assert_exact(np.load(tmp_path / "out.npy"), *qkv)
     assert cli("verify ~/inputs.npz ~/out.npy --workers 10")[0] == 0
+
+
+@pytest.mark.parametrize(("option", "x"), [("--documents", [100, 200]), ("--sink-logits", np.zeros(4, np.float32))])
+def test_run_does_not_replace_the_file_of_an_option(cli: Run, qkv: Any, option: str, x: Any) -> None:
+    np.save("x.npy", x)
+    assert_refused(cli(f"run inputs.npz -o x.npy --force {option} x.npy"), "not be one of the inputs")
+    assert np.array_equal(np.load("x.npy"), x)
+
+
+def test_run_does_not_write_into_an_input(cli: Run, qkv: Any) -> None:
+    zarr.create_array("q.zarr", data=qkv[0])
+    assert_refused(
+        cli("run q.zarr k.npy v.npy -o out.npy --trace q.zarr/zarr.json --force"), "not be one of the inputs"
+    )

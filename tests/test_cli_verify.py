@@ -143,3 +143,9 @@ def test_a_log_sum_exp_is_checked(cli: Run, qkv: Any, tmp_path: Path) -> None:
     assert "This is about the log-sum-exp" in " ".join(out.split())
     code, out, _ = cli("verify inputs.npz out.npy --lse lse.npy --causal --json")
     assert not json.loads(out)["lse"]["passed"]
+
+
+def test_the_seed_chooses_the_rows(cli: Run, qkv: Any) -> None:
+    np.save("out.npy", cqs.attention(*qkv) + np.sin(np.linspace(0, np.pi, 300, dtype=np.float32))[:, None])
+    found = [json.loads(cli(f"verify inputs.npz out.npy --rows 3 --json --seed {n}")[1]) for n in (1, 2)]
+    assert found[0]["worst"][1] != found[1]["worst"][1]

@@ -1,9 +1,11 @@
-"""`cqs.jax.attention` with arrays that are divided among devices by `jax.shard_map`."""
+"""`cqs.jax.attention` with arrays that `jax.shard_map` divides among devices, and with functions that change."""
 
 import subprocess
 import sys
 
 import pytest
+
+import cqs
 
 jax = pytest.importorskip("jax")
 
@@ -42,3 +44,13 @@ print("equal")
 def test_arrays_may_be_divided_among_devices() -> None:
     run = subprocess.run([sys.executable, "-c", _SHARDED], capture_output=True, text=True, timeout=300, check=False)
     assert run.stdout == "equal\n", run.stderr[-2000:]
+
+
+def test_a_predicate_must_not_change_before_the_backward_pass() -> None:
+    x, widths = jax.random.normal(jax.random.key(0), (1, 20, 4)), [2]
+    mask = cqs.masks.Predicate(lambda b, h, i, j: abs(i - j) < widths[0])
+    out, backward = jax.vjp(lambda q: cqs.jax.attention(q, x, x, mask=mask), x)
+    out.block_until_ready()
+    widths[0] = 9
+    with pytest.raises(Exception, match="`mask` must not change after it is traced"):
+        backward(out)[0].block_until_ready()

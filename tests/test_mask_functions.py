@@ -22,6 +22,7 @@ from cqs.masks import (
     Predicate,
     SlidingWindow,
 )
+from cqs.masks.samples import sample_of
 
 
 @pytest.fixture
@@ -238,3 +239,11 @@ def test_small_blocks_are_evaluated_many_keys_at_a_time() -> None:
     widths = np.concatenate([table.pieces[:, 2] for table in tables.steps(range(256))])
     assert widths.sum() == 5000
     assert widths.max() == 8192 // 256
+
+
+def test_samples_notice_a_change_in_a_later_head() -> None:
+    def sample(width: int) -> str:
+        mask = Predicate(lambda b, h, i, j: abs(i - j) < 2 + h * width)
+        return sample_of(mask.bind((), 2, 100, 100), (2,), 100, 100)
+
+    assert sample(1) == sample(1) != sample(9)

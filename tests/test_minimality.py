@@ -11,7 +11,7 @@ from cqs.errors import CertificateError, QuorumError
 from cqs.quorum.bounds import size_lower_bound
 from cqs.quorum.exhaustive import exhaustive_search
 from cqs.quorum.minimality import Minimality, minimality_of
-from cqs.quorum.obstruction import Obstruction, obstruction
+from cqs.quorum.obstruction import Obstruction, _planar_union, obstruction
 
 # Moduli up to 131 whose smallest cover has one element more than m(m - 1) >= W - 1 requires
 ONE_MORE = {
@@ -224,3 +224,7 @@ def test_a_person_can_read_it() -> None:
         "a set of 4 has at most 4 * 3 + 1 differences, and there are 20 residues to reach",
         "no set of 5 covers Z_20; all have been tried, up to symmetry",
     ]
+
+
+def test_unions_of_consecutive_orbits_are_tried() -> None:
+    assert _planar_union([(0,), (1,), (3,)], 7, 3) == (0, 1, 3)

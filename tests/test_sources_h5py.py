@@ -3,6 +3,7 @@
 import io
 import multiprocessing
 import os
+import pickle
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -188,3 +189,15 @@ def test_processes_do_not_keep_a_file_locked(tmp_path: Path) -> None:
             cqs.attention(*[file["x"]] * 3, workers=3, engine=pool)
         with h5py.File(tmp_path / "x.h5", "a") as file:
             file["y"] = X
+
+
+def test_another_process_sees_that_a_file_has_changed(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file.create_dataset("x", data=np.zeros((1, 9, 4)))
+    os.utime(tmp_path / "x.h5", (0, 0))  # the clock of files is coarse
+    with h5py.File(tmp_path / "x.h5", "r") as file:
+        sent = pickle.dumps(SliceInput.of(file["x"], "v"))
+    with h5py.File(tmp_path / "x.h5", "r+") as file:
+        file["x"][...] = 1
+    with pytest.raises(SourceError, match="`v` changed while it was read"):
+        pickle.loads(sent).read(None, 0, 9)

@@ -290,3 +290,14 @@ def test_chunks_behind_a_link_are_part_of_the_fingerprint(tmp_path: Path) -> Non
     array[...] = 1
     assert ZarrInput.of(array, "q").files() != before
     assert (ZarrInput.of(array, "q").read(None, 0, 1) == 1).all()
+
+
+def test_a_change_of_any_chunk_that_is_read_with_others_is_found(tmp_path: Path) -> None:
+    array = stored(tmp_path / "x.zarr", chunks=(1, 1, 5, 4))
+    for path in [tmp_path / "x.zarr", *(tmp_path / "x.zarr").rglob("*")]:
+        os.utime(path, ns=(10**18, 10**18))
+    source = ZarrInput.of(array, "v")
+    source.read((0, 0), 0, 7)
+    os.utime(tmp_path / "x.zarr/c/0/0/1/0")  # as a write in place does
+    with pytest.raises(SourceError, match="`v` changed while it was read"):
+        source.read((0, 0), 0, 7)

@@ -184,3 +184,16 @@ def test_an_output_is_found_behind_other_strides(tmp_path: Path) -> None:
     k = np.lib.stride_tricks.as_strided(np.load(path, mmap_mode="r"))
     with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
         cqs.attention(Q, k, V, out=np.load(path, mmap_mode="r+"))
+
+
+def test_a_dataset_is_guarded_behind_a_view_of_another_dtype(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "k.h5", "w") as file:
+        narrow = file.create_dataset("k", data=K).astype("f2")
+        with pytest.raises(OptionError, match="`out` must not be an input: `q`"):
+            cqs.attention(narrow, narrow, narrow, out=file["k"])
+    os.utime(tmp_path / "k.h5", (0, 0))  # the clock of files is coarse
+    with h5py.File(tmp_path / "k.h5", "r") as file:
+        source = cqs.sources.open_input("k", file["k"].astype("f2"))
+        os.utime(tmp_path / "k.h5")
+        with pytest.raises(SourceError, match="changed while it was read"):
+            source.read(None, 0, 1)

@@ -9,6 +9,7 @@ import pytest
 from allocations import traced
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from ml_dtypes import bfloat16
 from problems import Problem, problems
 
 import cqs
@@ -294,3 +295,30 @@ def test_long_and_wide_outputs_are_checked_in_100_mib(T: int, E: int, n_rows: in
     with traced():
         assert verify_rows(out, q, k, v, is_causal=True, n_rows=n_rows)
         assert tracemalloc.get_traced_memory()[1] < 100 << 20
+
+
+def test_the_rule_of_rounding_holds_for_every_head() -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = (rng.standard_normal((2, n, 32)).astype(bfloat16) for n in (16, 8192, 8192))
+    out = cqs.attention(q, k, v)
+    assert verify_rows(out, q, k, v)
+    out[1] = cqs.attention(q[1:], k[1:, 16:], v[1:, 16:])[0]
+    rounding = verify_rows(out, q, k, v).rounding
+    assert (rounding.is_within, rounding.worst[0]) == (False, 1)
+
+
+def test_each_head_is_checked_at_the_edges_of_its_own_mask() -> None:
+    x = np.random.default_rng(0).standard_normal((2, 300, 8), dtype=np.float32)
+    is_early = np.arange(300) < np.array([[100], [200]])
+    mask = is_early[:, :, None] == is_early[:, None, :]
+    out = cqs.attention(x, x, x, mask=mask)
+    out[1, 200, 3] += 1e-3
+    assert verify_rows(out, x, x, x, mask=mask, n_rows=2).worst == (1, 200, 3)
+
+
+def test_a_last_row_that_is_a_part_of_its_own_is_checked() -> None:
+    x = np.random.default_rng(0).standard_normal((1, 513, 4), dtype=np.float32)
+    out = cqs.attention(x, x, x)
+    out[0, -1] += 1e-3
+    found = verify_rows(out, x, x, x, n_rows=None)
+    assert (found.passed, found.n_rows) == (False, 513)

@@ -15,9 +15,11 @@ from problems import Problem, dout_for, odd_qkv, problems
 import cqs
 import cqs.verify.gradients
 from cqs.errors import DTypeError, OptionError, ShapeError
-from cqs.masks import Causal, Dense, Documents, KeyLengths, Sinks, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate, Sinks, SlidingWindow
 from cqs.scores import ALiBi, Relative
+from cqs.testing import assert_exact_gradients
 from cqs.verify import verify_gradients
+from cqs.verify.critical_rows import edge_keys
 
 RNG = np.random.default_rng(0)
 
@@ -140,6 +142,8 @@ def test_a_broken_row_that_is_not_drawn_does_not_excuse_broken_gradients(name: s
     found = verify_gradients(cqs.attention_backward(**arrays), **arrays, n_rows=2)
     assert found.out
     assert found.dk.n_broken > 0
+    zeros = [np.zeros_like(arrays[x]) for x in "qkv"]
+    assert not verify_gradients(zeros, **arrays, n_rows=2).dk
 
 
 @pytest.mark.parametrize("dtype", [np.float16, bfloat16])
@@ -220,3 +224,27 @@ def test_bad_arguments_are_refused() -> None:
     for changes, error, words in cases:
         with pytest.raises(error, match=words):
             verify_gradients(**arrays | changes, n_rows=2)
+
+
+def test_dlse_does_not_count_in_rows_that_see_nothing() -> None:
+    dlse = np.where(np.arange(331) < 50, np.nan, np.ones((4, 1))).astype(np.float32)  # as merging them gives
+    arrays = both_passes(*odd_qkv(), dlse=dlse, mask=Causal(-50))
+    assert verify_gradients(**arrays, mask=Causal(-50), n_rows=8)
+    del arrays["out"], arrays["lse"]
+    assert_exact_gradients(**arrays, mask=Causal(-50))
+    arrays["gradients"][1][:] = np.nan
+    with pytest.raises(AssertionError, match="dk must be finite"):
+        assert_exact_gradients(**arrays, mask=Causal(-50))
+
+
+@pytest.mark.parametrize("which", range(3))
+def test_one_wrong_gradient_fails_the_whole(which: int) -> None:
+    arrays = both_passes(*odd_qkv())
+    arrays["gradients"][which] *= np.float32(1.01)
+    assert not verify_gradients(**arrays, n_rows=2)
+
+
+@pytest.mark.parametrize("border", [65_535, 65_536, 65_537])
+def test_edges_of_keys_are_found_between_the_parts_that_are_searched(border: int) -> None:
+    mask = Predicate(lambda b, h, i, j: j < border + i).bind((), 1, 1, 70_000).at((0,))
+    assert edge_keys(mask, 1, 70_000).tolist() == [border - 1, border]

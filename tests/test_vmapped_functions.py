@@ -142,3 +142,24 @@ OF_BLOCKS = {
 def test_functions_of_blocks_are_not_slowed_by_vmap(name: str) -> None:
     scores = cqs.scores.Scores.of(cqs.AttentionProblem.of(X, X, X), X, score_mod=OF_BLOCKS[name])
     assert scores.score_mod.level < 3
+
+
+@pytest.mark.parametrize("kind", ["in later heads", "queries alone"])
+def test_a_sparse_graph_that_mixes_only_some_pairs(kind: str) -> None:
+    normalize = torch.nn.functional.normalize
+    far = 10 * torch.randn(1000, 16, generator=torch.Generator().manual_seed(0))
+    far[300] = far[0] + 0.1  # the only edge
+    unit = normalize(far, dim=1)
+    is_edge = {
+        "in later heads": lambda b, h, i, j: (i != j) & ((far[i] - far[j]).norm(dim=None if h else -1) < 1),
+        "queries alone": lambda b, h, i, j: (i != j) & ((normalize(far[i], dim=0) * unit[j]).sum(-1) > 0.99),
+    }[kind]
+    x = torch.randn(1, 2, 1000, 4, generator=torch.Generator().manual_seed(0))
+    torch.testing.assert_close(cqs.attention(x, x, x, mask=cqs.masks.Predicate(is_edge))[:, :, 0], x[:, :, 300])
+
+
+def test_an_index_after_a_slice() -> None:
+    places, x = torch.randn(3, 40, generator=torch.Generator().manual_seed(0)), torch.eye(40)[None]
+    found = cqs.attention(x, x, x, score_mod=lambda s, b, h, i, j: s - (places[:, i] - places[:, j]).norm())
+    due = cqs.attention(x, x, x, bias=-(places[:, :, None] - places[:, None]).norm(dim=0))
+    torch.testing.assert_close(found, due, atol=1e-5, rtol=0)

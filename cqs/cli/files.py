@@ -187,7 +187,7 @@ def check_output(option: str, path: str, inputs: Sequence[str], force: bool, kin
     """
     target = output_path(option, path, kinds)
     for written in (target, unfinished_of(target)):
-        if any(is_in(Path(source), written) for source in inputs):
+        if any(is_in(x, written) or (x.suffix == ".zarr" and is_in(written, x)) for x in map(Path, inputs)):
             raise OptionError.of(option, "not be one of the inputs", str(written), "write to another file")
     if target.exists() and not force:
         raise OptionError.of(option, "not exist yet", path, "give --force to replace it")

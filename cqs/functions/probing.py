@@ -329,6 +329,7 @@ def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:
         return ()
     used_values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     used_values += [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
+    used_values = [x.item() if isinstance(x, np.generic) else x for x in used_values]
     plain = [x for x in used_values if not (isinstance(x, ModuleType) or (hasattr(x, "dtype") and hasattr(x, "shape")))]
     is_known = all(x is None or isinstance(x, bool | int | float | str) for x in plain)
     return (function.__code__, *plain) if is_known else ()

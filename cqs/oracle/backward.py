@@ -57,15 +57,16 @@ class Evaluated:
 
     def judged(self, actual: Floats) -> Judgement:
         """Compare a gradient as `judge_out` does, with sums of magnitudes instead of means."""
-        due = self if self.slack is None else self._nearest(actual.reshape(self.exact.shape), self.slack)
+        due = self
+        if self.slack is not None:  # then what is not finite comes from a wrong output or log-sum-exp, and is wrong
+            is_finite = np.isfinite(self.exact) & np.isfinite(self.plain[0])
+            actual = np.where(is_finite.reshape(actual.shape), actual, actual.dtype.type(np.nan))
+            due = self._nearest(actual.reshape(self.exact.shape), self.slack)
         exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (due.exact, due.magnitudes, *due.plain))
         return judge_out(actual, exact, plain, magnitudes, due.rounding and due.rounding.reshape(actual.shape))
 
     def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
-        """Move all evaluations towards a gradient, by at most `slack`.
-
-        What is not finite comes from a wrong output or log-sum-exp. It becomes 0, so that it excuses nothing.
-        """
+        """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""
         with np.errstate(all="ignore"):
             step = _finite(np.clip(actual.astype(self.exact.dtype) - self.exact, -slack, slack))
 

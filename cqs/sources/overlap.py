@@ -13,7 +13,7 @@ from cqs.backend.arrays import may_overlap, viewed_by
 from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
 from cqs.sources.npy import NpyInput
-from cqs.sources.slices import file_of
+from cqs.sources.slices import dataset_of, file_of
 from cqs.sources.source import Input
 from cqs.sources.zarrs import directory_of
 
@@ -39,7 +39,7 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
     """
     places = [Path(out)] if isinstance(out, (str, os.PathLike)) else _places_of(out)
     for name, x in inputs.items():
-        array = getattr(x, "array", x)
+        array = dataset_of(getattr(x, "array", x))
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
         arrays = [x for source in (array, *_sources_of(array)) for x in _with_viewed(source, out)]

@@ -19,7 +19,7 @@ from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
 from cqs.types import HeadIndex
 
-__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "file_of", "is_sliceable"]
+__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "dataset_of", "file_of", "is_sliceable"]
 
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
 _INDEX_BYTES, _MOST_INDEX_BYTES = 200, 9 << 20  # that HDF5 was measured to keep for each chunk, and for all
@@ -36,27 +36,27 @@ def file_of(array: Any) -> tuple[str, str] | None:
     return (path, name) if isinstance(path, str) and isinstance(name, str) else None
 
 
-def _stored(array: Any) -> Any:
+def dataset_of(array: Any) -> Any:
     """Return the dataset behind a view by h5py's `astype`, and any other array as it is."""
     return getattr(array, "_dset", array)
 
 
 def _chunk_of(array: Any) -> tuple[int, ...] | None:
     """Return the shape of the parts that an array is stored in. None if any slice can be read."""
-    chunks = getattr(_stored(array), "chunks", None)
+    chunks = getattr(dataset_of(array), "chunks", None)
     if not isinstance(chunks, tuple) or len(chunks) != len(array.shape):
         return None
     return tuple(max(n) if isinstance(n, tuple) else n for n in chunks)  # Dask and xarray list all sizes
 
 
 def _chunk_bytes(array: Any) -> int:
-    itemsize: int = np.dtype(_stored(array).dtype).itemsize
+    itemsize: int = np.dtype(dataset_of(array).dtype).itemsize
     return prod(_chunk_of(array) or (0,)) * itemsize
 
 
 def _cache_bytes(array: Any) -> int:
     """Return the most bytes that HDF5 keeps for a dataset: of chunks, 8 MiB by default, and of their index."""
-    dataset, chunk = _stored(array), _chunk_of(array)
+    dataset, chunk = dataset_of(array), _chunk_of(array)
     if chunk is None or file_of(dataset) is None:
         return 0
     n_chunks = prod(-(-n // size) for n, size in zip(array.shape, chunk, strict=True))
@@ -96,8 +96,8 @@ class SliceInput(OnDisk):
         SourceError
             If the array is marked as an incomplete output.
         """
-        refuse_unfinished(array, name)
-        return cls(array, name, _stamp_of(array))
+        refuse_unfinished(dataset_of(array), name)
+        return cls(array, name, _stamp_of(dataset_of(array)))
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -147,9 +147,9 @@ class SliceInput(OnDisk):
         if np.ma.is_masked(block):
             remedy = "fill them, and hide them by a `mask`"
             raise SourceError(f"`{self.name}` has missing values among tokens {start}..{stop - 1}; {remedy}")
-        if self._stamp is not None and self._stamp != (stamp := _stamp_of(self.array)):
+        if self._stamp is not None and self._stamp != (stamp := _stamp_of(dataset_of(self.array))):
             change = "it was opened again" if stamp is None else self._stamp.difference(stamp)
-            raise _changed(self.name, self.array.file.filename, change)
+            raise _changed(self.name, dataset_of(self.array).file.filename, change)
         return rows
 
     def _sliced(self, index: tuple[int | slice, ...], start: int, stop: int) -> Any:
@@ -157,11 +157,11 @@ class SliceInput(OnDisk):
         bounds, chunk = bounds_of(self.shape, index, start, stop), self.chunk
         array = self.array if np.dtype(self.array.dtype) == self.dtype else self.array.astype(self.dtype)
         met = (-(-axis.stop // n) - axis.start // n for axis, n in zip(bounds, chunk or (), strict=True))
-        if not chunk or prod(met) <= _MOST_CHUNKS or file_of(_stored(array)) is None or stop > self.shape[-2]:
+        if not chunk or prod(met) <= _MOST_CHUNKS or file_of(dataset_of(array)) is None or stop > self.shape[-2]:
             return array[(*index, slice(start, stop), slice(None))]
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
         for in_array, in_rows in pieces(bounds, grown(chunk, self.shape, _MOST_CHUNKS * prod(chunk))):
-            _stored(array).read_direct(rows, in_array, in_rows)
+            dataset_of(array).read_direct(rows, in_array, in_rows)
         return rows.reshape(shape_read(bounds, index))
 
     def _check(self, rows: npt.NDArray[Any], index: tuple[int | slice, ...], start: int, stop: int) -> None:
@@ -217,7 +217,7 @@ def _stamp_of(array: Any) -> Stamp | None:
 def cached_bytes(opened: Iterable[object]) -> int:
     """Return the bytes of chunks that HDF5 keeps between calls, once for each dataset among inputs and outputs."""
     arrays = [x.array for x in opened if isinstance(x, SliceInput | SliceOutput)]
-    return sum({file_of(_stored(x)): _cache_bytes(x) for x in arrays}.values())
+    return sum({file_of(dataset_of(x)): _cache_bytes(x) for x in arrays}.values())
 
 
 def _changed(name: str, path: str, change: str) -> SourceError:
