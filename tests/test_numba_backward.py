@@ -359,3 +359,13 @@ def test_blocks_that_see_few_of_many_keys_share_their_tables(monkeypatch: pytest
     monkeypatch.setattr(numba.Call, "loop", lambda self, *x, **y: tables.append(1) or loop(self, *x, **y))
     cqs.attention_backward(dout, q, k, v, *results, mask=SlidingWindow(9), workers=1)
     assert len(tables) < 300_000 / 1024
+
+
+def test_a_hidden_key_that_only_the_first_table_reads_doubles_no_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(numba, "MOST_WORK", 1 << 20)
+    dout, q, k, v = np.random.default_rng(0).standard_normal((4, 4, 600, 8), dtype=np.float32)
+    mask = np.tri(600, dtype=bool) & ~np.tri(600, k=-30, dtype=bool) & (np.arange(600) != 5)
+    results, spoilt = cqs.attention(q, k, v, mask=mask, return_lse=True), k.copy()
+    spoilt[:, 5] = np.nan
+    found = cqs.attention_backward(dout, q, spoilt, v, *results, mask=mask, workers=1)
+    assert_exact_gradients(found, dout, q, k, v, mask=mask)

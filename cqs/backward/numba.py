@@ -291,7 +291,8 @@ class Call:
         """Compute some heads of a part, step by step."""
         is_fit, bias_sums = np.ones(len(heads), bool), self._bias_sums(work)
         for n, (step, is_last) in enumerate(_with_last(steps)):
-            is_fit &= self.loop(items_of(heads, len(step.blocks)), step, work, bias_sums, part.share, (n == 0, is_last))
+            items = items_of(heads, len(step.blocks))
+            self.loop(items, step, work, bias_sums, part.share, (n == 0, is_last), is_fit=is_fit)
         if self.bias_sums is not None and bias_sums is not None:
             assert len(heads) == 1
             self._keep_bias_sums(part, bias_sums, bool(is_fit[0]))
@@ -307,14 +308,17 @@ class Call:
         share: int = 0,
         when: tuple[bool, bool] = (True, True),
         is_buffer: bool = False,
+        is_fit: Booleans | None = None,
     ) -> Booleans:
         """Run `cqs.kernels.compiled.backward.differentiate`, and return which items have finite gradients.
 
         `when` says whether the table has the first blocks of the items, and the last. `is_buffer` says whether
         `bias_sums` is a buffer for one head, which is added to the address in column `BIAS` of each item that is fit.
+        `is_fit` is the answer for earlier tables, and is changed in place: unfit items must not add to any keys.
         """
         raise_if_stopped()
-        loops, is_fit, shape = compiled("backward", self.dtype), np.ones(len(items), bool), self.shape
+        loops, shape = compiled("backward", self.dtype), self.shape
+        is_fit = np.ones(len(items), bool) if is_fit is None else is_fit
         assert loops is not None  # `is_supported` has checked
         sizes = [
             *loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width),
