@@ -9,14 +9,16 @@ import pytest
 from budgets import Call, measured
 from hypothesis import given
 from hypothesis import strategies as st
+from kernel_calls import arrays_of
 from problems import ON_NUMPY
 
 import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
-from cqs.kernels import Region
+from cqs.kernels import KERNELS, Region
 from cqs.kernels.blocks import row_blocks
 from cqs.kernels.numba.steps import table_of_steps
 from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, SlidingWindow
+from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
 BATCH, H, T, S = (2,), 4, 75, 100
@@ -195,3 +197,33 @@ def test_small_blocks_that_alternate_often_are_evaluated(lead: tuple[int, ...], 
         assert_exact(out, q, k, v, mask=array, lse=lse)
         gradients = cqs.attention_backward(dout, q, k, v, out, lse, mask=mask, workers=workers)
         assert_exact_gradients(gradients, dout, q, k, v, mask=array)
+
+
+@pytest.mark.parametrize(
+    "region",
+    [
+        Region((range(40),), (range(20, 40), range(20)), Blocks(np.eye(4, dtype=bool), 10)),
+        Region((range(4), range(4, 8)), (range(4), range(4, 8)), Blocks(np.ones((1, 1), bool), 8), frozenset({(0, 1)})),
+    ],
+    ids=["keys out of order", "strips in one block"],
+)
+def test_regions_that_have_no_table_of_steps_are_exact(region: Region) -> None:
+    pytest.importorskip("numba")
+    q, chunks = arrays_of(region, 1, 1, "float64")
+    found, wanted = (KERNELS[name].attend(q, chunks, scale=0.5, region=region) for name in ("numba", "reference"))
+    np.testing.assert_allclose(found.out, wanted.out, atol=1e-12)
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+def test_blocks_are_combined_with_windows_other_blocks_and_biases(workers: int) -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = rng.standard_normal((3, 1, 320, 8), dtype=np.float32)
+    one, other = (Blocks(rng.random((n, n)) < 0.7, 320 // n) for n in (10, 5))
+    for mask in (one & SlidingWindow(100), one & (other & Causal())):
+        options: dict[str, Any] = {"mask": mask, "bias": ALiBi([0.05])}
+        assert_exact(cqs.attention(q, k, v, workers=workers, **options), q, k, v, **options)
+
+
+def test_a_block_is_reached_beyond_those_that_are_looked_at_together() -> None:
+    mask = Blocks(np.arange(70_000)[None] == 69_000, 1)
+    assert mask.reach(range(1), range(70_000)) == (range(69_000, 69_001),)

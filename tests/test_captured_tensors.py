@@ -307,3 +307,12 @@ def test_a_trained_tensor_of_the_last_head_that_is_exchanged_is_noticed() -> Non
     weights[1] = torch.ones(())
     with pytest.raises(OptionError, match="`score_mod` must not change"):
         out.sum().backward()
+
+
+def test_a_hidden_value_that_is_no_number_does_not_reach_captured_tensors() -> None:
+    q, k, v = torch.randn(3, 1, 20, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    factor, spoilt = torch.tensor(1.5, dtype=torch.float64, requires_grad=True), v.clone()
+    spoilt[0, 5] = torch.nan
+    options = {"mask": (torch.arange(20) != 5)[None], "score_mod": lambda score, b, h, i, j: score * factor}
+    found, wanted = (torch.autograd.grad(attention(q, k, x, **options).sum(), factor) for x in (spoilt, v))
+    torch.testing.assert_close(found, wanted)

@@ -208,3 +208,14 @@ def test_jax() -> None:
     dout, q, k, v, bias = map(jax.numpy.asarray, padded())
     gradients = jax.jit(jax.grad(lambda *x: (attention(*x[:3], bias=x[3]) * dout).sum(), argnums=range(4)))
     assert_close(gradients(q, k, v, bias), expected(*padded()))
+
+
+def test_one_huge_row_of_the_last_head_is_found_among_many() -> None:
+    q, k, bias = (np.zeros((2, n, 1), np.float32) for n in (70_000, 4, 70_000))
+    bias[-1, -1] = -1e9
+    np.testing.assert_allclose(cqs.attention_map(q, k, rows=[0, 69_999], bias=bias), 1 / 4, rtol=1e-5)
+
+
+def test_huge_rows_are_computed_again_with_their_soft_cap() -> None:
+    _, q, k, _, bias = padded(-1e6)
+    np.testing.assert_allclose(cqs.attention_map(q, k, bias=bias, softcap=1.0).sum(axis=-1), 1, rtol=1e-5)

@@ -307,3 +307,10 @@ def test_lengths_are_pickled_without_what_is_cached() -> None:
     assert mask.count(range(9), range(64)) == 9 * sum(range(64))
     assert len(pickle.dumps(mask)) == size
     assert pickle.loads(pickle.dumps(mask)) == mask
+
+
+def test_padded_queries_reach_the_keys_that_a_complement_hides_from_the_others() -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 1, 300, 8), dtype=np.float32)
+    mask = ~KeyLengths([200, 250], [295, 295])
+    assert mask.reach(range(290, 300), range(300)) == (range(300),)
+    assert_exact(cqs.attention(q, k, v, mask=mask, workers=7), q, k, v, mask=mask)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 import cqs
 from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
 from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.kernel import attend_entries
 from cqs.masks import Blocks, Causal, Dense, Documents, KeyLengths, Predicate, PrefixLM, Random, Sinks, SlidingWindow
 from cqs.scores import ALiBi, Relative
 from cqs.testing import assert_exact
@@ -171,3 +172,15 @@ def test_other_arrays_stay_arrays() -> None:
     per_head = np.arange(20) < np.array([3, 4, 5])[:, None, None]
     for array in (gap, per_head, np.tri(20, dtype=bool)):
         assert isinstance(cqs.plan(x, x, x, mask=array).problem.mask, Dense)
+
+
+@pytest.mark.parametrize("hidden_value", [0.0, np.nan])  # with NaN, NumPy computes the heads again
+def test_later_heads_of_a_problem_have_their_own_masks(hidden_value: float) -> None:
+    q, k, v = inputs(1, 2, 2, 20, 30)
+    seen = RNG.random((4, 20, 30)) < 0.5
+    seen[..., 10] = False
+    spoilt, region = v.copy(), Region.whole(20, 30, Dense(seen))
+    spoilt[..., 10, :] = hidden_value
+    found = attend_entries(q, [KeyChunk(k, spoilt)], scale=0.5, region=region, entries=((0, 2),))
+    assert found is not None
+    assert_exact(found.out, q, k, v, scale=0.5, mask=seen[2:])

@@ -15,7 +15,7 @@ from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba.kernel import attend
 from cqs.kernels.numba.tables import heads_together
-from cqs.masks import Causal
+from cqs.masks import Causal, Dense, Sinks
 from cqs.scores import ALiBi, Relative, Scores
 from cqs.testing import assert_exact
 
@@ -119,3 +119,23 @@ def test_few_queries_that_share_keys_have_the_biases_of_their_heads(
     assert_exact(out, q, k, v, bias=bias, mask=options["mask"])
     v[0, 0, 3, 0] = np.nan  # so that NumPy computes these heads again
     np.testing.assert_allclose(cqs.attention(q, k, v, **options)[..., 1:], out[..., 1:], atol=1e-5)
+
+
+def test_runs_of_keys_in_one_chunk_keep_their_positions_under_an_array() -> None:
+    seen = np.ones((20, 100), bool)
+    seen[::2, 95] = False
+    keys = range(20), range(50, 70), range(90, 100)
+    region = Region((range(20),), keys, Dense(seen), scores=Scores(bias=ALiBi([0.1])))
+    q, chunks = arrays_of(region, 1, 1, "float64")
+    one = [KeyChunk(*(np.concatenate(arrays, axis=-2) for arrays in zip(*chunks, strict=True)))]
+    found, wanted = (f(q, one, scale=0.5, region=region) for f in (attend, KERNELS["reference"].attend))
+    np.testing.assert_allclose(found.out, wanted.out, atol=1e-12)
+
+
+def test_keys_on_both_sides_of_a_wide_gap_are_not_joined() -> None:
+    seen = np.ones((128, 6144), bool)
+    seen[::2, -2] = False
+    mask = (Sinks(64) | ~Sinks(2000)) & seen
+    region = Region.whole(128, 6144, mask)
+    q, chunks = arrays_of(region, 1, 1, "float32")
+    assert_exact(attend(q, chunks, scale=0.5, region=region).out, q, *chunks[0], scale=0.5, mask=mask)

@@ -129,3 +129,8 @@ def test_entries_may_have_several_axes(shared: list[bool]) -> None:
 def test_long_heads_have_calls_of_their_own(shared: list[bool]) -> None:
     check(inputs(2, 2, 2, 1100, 1000), {}, mask=KeyLengths([700, 1000]) & Random(0.9))
     assert shared == [False]
+
+
+def test_a_common_mask_that_needs_several_tables_leaves_out_no_rows() -> None:
+    mask = RNG.random((900, 700)) < 0.5
+    check(inputs(1, 4, 4, 900, 700), {"workers": 1}, mask=mask, bias=ALiBi.standard(4))

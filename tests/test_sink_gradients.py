@@ -62,3 +62,8 @@ def test_rows_that_see_nothing_may_have_gradients_that_are_nan(qkv: Arrays) -> N
     found = sink_logits_backward(dout, out, lse, sinks)
     dout[:, :5] = np.nan
     np.testing.assert_array_equal(sink_logits_backward(dout, out, lse, sinks), found)
+
+
+def test_all_blocks_of_rows_add_to_the_gradient() -> None:
+    out, lse = np.ones((2, 3000, 128)), np.zeros((2, 3000))
+    np.testing.assert_allclose(sink_logits_backward(out, out, lse, np.zeros(2)), -3000 * 128)

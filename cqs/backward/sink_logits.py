@@ -46,6 +46,10 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
     ShapeError, DTypeError, BackendError
         If the arrays do not match.
 
+    Notes
+    -----
+    The share of a sink follows from `lse`, which is rounded. It is inaccurate for huge sink logits, such as -1e7.
+
     Examples
     --------
     >>> import numpy as np, cqs

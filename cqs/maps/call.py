@@ -104,6 +104,10 @@ def attention_map(
     *Cost.* 2 T S D operations and T S exponentials per head, half if causal. Array code computes them, in blocks of
     scores of a few MiB per thread. Sums are accumulated in float64: 8 bytes for each number of the map, and for the
     part of the map that each task in flight adds to.
+
+    *Numerics.* Scores are computed again, so for scores of size s, weights have an error of s units in the last place.
+    With scores in the millions, rows of float32 are far from summing to 1.
+
     *Determinism.* A given plan yields a bitwise identical map for any number of threads and any order of tasks.
 
     Examples
