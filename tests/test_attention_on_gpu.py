@@ -6,6 +6,7 @@ The same cases also run on the fake CuPy, so that the tests themselves are check
 import importlib.util
 from collections import deque
 from collections.abc import Iterator
+from contextlib import nullcontext
 from types import ModuleType
 from typing import Any
 
@@ -93,6 +94,16 @@ def test_arrays_on_the_device_stay_there(cupy: ModuleType, dtype: str) -> None:
         assert isinstance(lse, cupy.ndarray)
         assert cupy.asnumpy(into).tobytes() == cupy.asnumpy(out).tobytes()
         assert_exact(cupy.asnumpy(out), *given, is_causal=True, lse=cupy.asnumpy(lse))
+
+
+@pytest.mark.parametrize("has_own_stream", [False, True])
+def test_a_score_mod_reads_what_the_caller_has_queued(cupy: ModuleType, has_own_stream: bool) -> None:
+    q, k, v = inputs("float32", 64)
+    numbers = np.linspace(-2, 2, 64, dtype=np.float32)
+    with cupy.cuda.Stream(non_blocking=True) if has_own_stream else nullcontext():
+        table = cupy.asarray(numbers) * 2
+        out = cqs.attention(q, k, v, backend="cupy", score_mod=lambda score, b, h, i, j: score + table[j])
+    assert_exact(out, q, k, v, bias=2 * numbers[None])
 
 
 def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -89,6 +89,7 @@ class CudaDevice:
         cupy = import_cupy()
         load_libraries()
         with cupy.cuda.Device(self.index):
+            cupy.cuda.Device(self.index).synchronize()  # a `score_mod` may read arrays that other streams still write
             cupy.get_default_memory_pool().free_all_blocks()
             session = CudaSession(cupy, self.xp, f"cuda:{self.index}")
             with own_pool(cupy, memory), session.computing:
