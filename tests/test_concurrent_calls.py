@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any
@@ -282,3 +283,28 @@ def test_a_process_forked_during_a_run_computes_on_threads_of_its_own() -> None:
         finally:
             child.kill()
             child.join()
+
+
+def test_a_helper_whose_thread_did_not_start_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(self: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    threads, is_free, is_taken = Threads(), threading.Event(), threading.Event()
+    done: list[int] = []
+
+    def work(item: int, _: object) -> None:
+        if item == 0:
+            is_free.set()
+            assert is_taken.wait(10)
+        else:
+            is_taken.set()
+            time.sleep(0.2)
+        done.append(item)
+
+    threads._pool(2).submit(is_free.wait, 10)  # the only thread of the pool is busy with another call
+    monkeypatch.setattr(threading.Thread, "start", start)
+    try:
+        threads.share([0, 1], work, 2)
+        assert sorted(done) == [0, 1]
+    finally:
+        threads.shutdown()

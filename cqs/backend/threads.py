@@ -138,9 +138,9 @@ class Threads:
             if n_helpers > 0:
                 with _delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
                     for _ in range(n_helpers):
-                        helper = _Helper(lambda: self._help(queue, work))
-                        self._pool(n_threads).submit(helper.run)
-                        helpers.append(helper)  # one by one, as some may start before an error
+                        # noted first: if no thread can be started, `submit` raises, but another may still run it
+                        helpers.append(_Helper(lambda: self._help(queue, work)))
+                        self._pool(n_threads).submit(helpers[-1].run)
             self._loop(queue, work)
             for helper in _started(helpers):
                 if helper.error is not None:
