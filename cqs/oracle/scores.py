@@ -33,19 +33,19 @@ class ScoreFormula:
         return cls(problem, softcap, bias, None if scores is None else scores.score_mod)
 
     def of_head(self, head: tuple[int, ...], queries: Integers, keys: Integers, scores: Floats) -> Floats:
-        """Change the scaled scores `(queries, keys)` of one head, given the positions of both."""
+        """Change the scaled scores `(queries, keys)` of one head, given their positions. The caller rounds them."""
         p, dtype, q_idx = self.problem, scores.dtype.type, queries[:, None]
         if self.softcap is not None:
             scores = self.softcap * np.tanh(scores / self.softcap)
         if isinstance(self.bias, ALiBi):
             distances = abs(q_idx + entry(self.bias.offset, head[:-1]) - keys)
-            scores = scores - dtype(self.bias.slopes[head[-1]]) * distances.astype(dtype)
+            scores = scores - dtype(self.bias.slopes[head[-1]]) * distances
         elif isinstance(self.bias, Relative):
             table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))
-            scores = scores + table[head][keys - q_idx + p.n_queries - 1].astype(dtype)
+            scores = scores + table[head][keys - q_idx + p.n_queries - 1]
         elif self.bias is not None:
             full = np.broadcast_to(self.bias, (*p.batch, p.n_heads, p.n_queries, p.n_keys))
-            scores = scores + full[head][q_idx, keys].astype(dtype)
+            scores = scores + full[head][q_idx, keys]
         if self.score_mod is not None:
             b = int(np.ravel_multi_index(head[:-1], p.batch)) if p.batch else 0
             scores = self.score_mod(scores.copy(), b, head[-1], q_idx.copy(), keys.copy())
