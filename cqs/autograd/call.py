@@ -85,7 +85,8 @@ def attention(
     score_mod : function, optional
         As in `cqs.attention`. Gradients pass through it to q and k, and to tensors that it uses, if they require
         gradients. `engine` must then be left out or be a `LocalEngine`. `memory` does not count the gradients of these
-        tensors, of which a task holds one for each query head of the two key heads that each thread has at a time.
+        tensors. Each thread holds them for the query heads of two key heads; if `bias` is trained too, a task holds
+        them for all its heads.
     dropout_p : float
         Probability that a weight is dropped, at least 0 and less than 1. The other weights are divided by
         `1 - dropout_p`, as in PyTorch.

@@ -8,11 +8,12 @@ from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_map_only
 
 from cqs.backend.arrays import is_dual, may_have_derivative
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
+from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import LAST_LEVEL, answer
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
@@ -148,18 +149,14 @@ class _Noticing(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
-        inputs, result = _tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
-        new = _tensors_in(result)
+        inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
+        new = tensors_in(result)
         used = {id(x): x for x in inputs if id(x) not in self.made}
         self.used |= used
         if any(x.requires_grad for x in new):
             self.found |= {number: x for number, x in used.items() if x.requires_grad}
         self.made |= {id(x): x for x in new if id(x) not in self.used}
         return result
-
-
-def _tensors_in(values: Any) -> list[Array]:
-    return [x for x in tree_leaves(values) if isinstance(x, torch.Tensor)]
 
 
 class _Replacing(TorchFunctionMode):

@@ -12,6 +12,7 @@ import torch
 from cqs.autograd.captured import Uses
 from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
 from cqs.backend.arrays import is_tensor
+from cqs.backend.dlpack import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
@@ -133,8 +134,7 @@ class Attention(_Function):
         if wide is not None:
             ctx.mark_non_differentiable(wide)
         if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
-            once = x.mask[tuple(slice(None if stride else 1) for stride in x.mask.stride())]
-            x = x._replace(mask=once.clone().expand(x.mask.shape))
+            x = x._replace(mask=unexpanded(x.mask).clone().expand(x.mask.shape))
         kept = (out if wide is None else wide, lse, *x)
         ctx.save_for_backward(*(x if is_tensor(x) else None for x in kept))
         ctx.others = [None if is_tensor(x) else x for x in kept]

@@ -14,7 +14,7 @@ from cqs.backend.graphs import is_traced_by_torch
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
-__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast"]
+__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "unexpanded"]
 
 
 def borrowed(
@@ -91,7 +91,12 @@ def converted(tensor: Array, dtype: Any) -> Array:
     is_plain = tensor.layout == torch.strided and not (tensor.is_nested or may_have_derivative(tensor))
     if tensor.dtype == dtype or not is_plain or all(tensor.stride()):
         return tensor.to(dtype)
-    return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())].to(dtype).expand(tensor.shape)
+    return unexpanded(tensor).to(dtype).expand(tensor.shape)
+
+
+def unexpanded(tensor: Array) -> Array:
+    """Return a view of a tensor in which the axes that `expand` has repeated have length 1."""
+    return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
 
 
 def _borrowed_from_jax(arguments: dict[str, Any]) -> tuple[tuple[Any, ...], Callable[[Array], Array]]:

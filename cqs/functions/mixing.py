@@ -11,7 +11,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-__all__ = ["mixes_pairs"]
+__all__ = ["mixes_pairs", "tensors_in"]
 
 _OF_TYPE_ALONE = ("to", "type_as")  # these, and `new_zeros` and the like, take only dtype and device from a tensor
 _MOST_COMPARED = 1 << 16  # numbers of a result
@@ -73,7 +73,7 @@ class _Noting(TorchFunctionMode):
         name, result = getattr(func, "__name__", ""), func(*args, **(kwargs or {}))
         if torch.compiler.is_compiling():  # of a compiled function, whose graph this would break
             return result
-        taken, returned = _tensors_in((args, kwargs)), _tensors_in(result)
+        taken, returned = tensors_in((args, kwargs)), tensors_in(result)
         if returned and not name.startswith(("new_", "empty")) and name not in _OF_TYPE_ALONE:
             is_small = returned[0].numel() <= _MOST_COMPARED and returned[0].layout == torch.strided
             n_taken, n_returned = (sum(x.numel() for x in tensors) for tensors in (taken, returned))
@@ -82,5 +82,6 @@ class _Noting(TorchFunctionMode):
         return result
 
 
-def _tensors_in(values: Any) -> list[torch.Tensor]:
+def tensors_in(values: Any) -> list[torch.Tensor]:
+    """Return the tensors in nested tuples, lists and dictionaries."""
     return [x for x in tree_leaves(values) if isinstance(x, torch.Tensor)]
