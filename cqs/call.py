@@ -17,7 +17,7 @@ from cqs.backend.dlpack import borrowed
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError
-from cqs.functions.probing import takes
+from cqs.functions.signatures import takes
 from cqs.jobs import Job, ResumingEngine, chosen_tasks
 from cqs.machine import total_memory
 from cqs.masks import Mask

@@ -12,7 +12,7 @@ import pytest
 
 import cqs
 from cqs.errors import OptionError
-from cqs.functions.probing import some_tokens, tensors_needed
+from cqs.functions.probing import needed_calling, some_tokens
 from cqs.masks import Predicate
 
 H, T = 4, 256
@@ -172,7 +172,7 @@ def test_threads_that_try_functions_leave_the_filters_of_warnings_as_they_were()
             mine.set()
             return other.wait(100)
 
-        return tensors_needed(function, (), bool)
+        return needed_calling(function, (), bool)
 
     before = list(warnings.filters)
     with ThreadPoolExecutor(2) as pool:  # the first to begin is the first to end

@@ -141,7 +141,7 @@ OF_BLOCKS = {
 @pytest.mark.parametrize("name", OF_BLOCKS)
 def test_functions_of_blocks_are_not_slowed_by_vmap(name: str) -> None:
     scores = cqs.scores.Scores.of(cqs.AttentionProblem.of(X, X, X), X, score_mod=OF_BLOCKS[name])
-    assert scores.score_mod.level < 3
+    assert not scores.score_mod.calling.is_by_pair
 
 
 @pytest.mark.parametrize("kind", ["in later heads", "queries alone"])

@@ -13,8 +13,8 @@ from torch.utils._pytree import tree_map_only
 from cqs.backend.arrays import is_dual, may_have_derivative
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
+from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
-from cqs.functions.probing import LAST_LEVEL, answer
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -126,14 +126,14 @@ def _noticed(
     score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]]
 ) -> "_Noticing":
     """Call a function for a pair of some batch entries and heads, and return the tensors that it used."""
-    for level in range(1, LAST_LEVEL + 1):  # some functions need whole numbers as tensors, too, or numbers alone
+    for calling in Calling.TENSORS.and_later():  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = _Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked
             for b, h in heads:
                 scores, *tokens = arguments = made_up(q, problem)
                 noticing.made = {id(x): x for x in arguments}
                 with noticing:
-                    answer(score_mod, level, (scores, b, h, *tokens))
+                    calling.answer(score_mod, (scores, b, h, *tokens))
             break
     return noticing
 

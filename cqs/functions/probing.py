@@ -1,10 +1,8 @@
-"""Functions that callers give for masks and scores: what they accept, and whether they answer for each pair alone."""
+"""Trying a caller's function: how it has to be called, and whether it answers for each pair alone."""
 
-import dis
-import inspect
 import sys
 import warnings
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
@@ -14,107 +12,38 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.errors import CQSError, OptionError
+from cqs.errors import OptionError
+from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
 from cqs.types import Booleans, Integers
 
-__all__ = [
-    "LAST_LEVEL",
-    "answer",
-    "as_tensor",
-    "checked_level",
-    "described",
-    "of_arrays",
-    "some_tokens",
-    "takes",
-    "tensors_needed",
-    "uses_argument",
-    "with_tensors",
-]
+__all__ = ["checked_calling", "needed_calling", "some_tokens"]
 
-# (level, b, h, queries, keys) -> answers; see `checked_level`
-Answers = Callable[[int, int, int, Any, Any], npt.NDArray[Any]]
+# (calling, b, h, queries, keys) -> answers; see `checked_calling`
+Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
 
-_PAIRS, LAST_LEVEL = 3, 4  # the levels at which a function is asked about one pair at a time, see `answer`
 _ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others: scattered ones, and suspects
 _MOST_TRIED = 64
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
 
 
-def described(function: Callable[..., Any]) -> str:
-    """Return a function's name and parameters, for an error message.
-
-    >>> described(lambda q_idx, k_idx: True)
-    '<lambda>(q_idx, k_idx)'
-    """
-    return f"{getattr(function, '__name__', repr(function))}{inspect.signature(function)}"
-
-
-@contextmanager
-def of_arrays(name: str, rule: str) -> Iterator[None]:
-    """Replace errors of a caller's function that is not written for arrays by one that explains its arguments.
-
-    Raises
-    ------
-    OptionError
-        In place of a `TypeError` or `ValueError`, or a `RuntimeError` of torch about the truth value of an array.
-    """
-    try:
-        yield
-    except CQSError:
-        raise
-    except (TypeError, ValueError, RuntimeError) as error:
-        if isinstance(error, RuntimeError) and "oolean value" not in str(error):
-            raise  # such as memory running out, which is handled elsewhere
-        remedy = (
-            "its arguments are arrays: use &, |, ~, `where` and `isin`, in place of `and`, `or`, `not`, `if` and `in`"
-        )
-        raise OptionError.of(name, rule, f"{type(error).__name__}: {error}", remedy) from error
-
-
-def takes(function: Callable[..., Any], n: int) -> bool:
-    """Return whether a function can be called with n positional arguments; True if it has no signature.
-
-    >>> takes(lambda a, b: a, 2), takes(lambda a, b: a, 5), takes(max, 5)
-    (True, False, True)
-    """
-    try:
-        signature = inspect.signature(function)
-    except (TypeError, ValueError):  # true of many functions written in C
-        return True
-    try:
-        signature.bind(*range(n))
-    except TypeError:
-        return False
-    return True
-
-
-def uses_argument(function: Callable[..., Any], position: int) -> bool:
-    """Whether a function may use one of its arguments, judging by its bytecode."""
-    if not isinstance(function, FunctionType) or function.__code__.co_argcount <= position:
-        return True
-    code = function.__code__
-    name = code.co_varnames[position]
-    if name in code.co_cellvars or {"locals", "vars", "eval", "exec", "dir"} & set(code.co_names):
-        return True
-    variables = (step.argval for step in dis.get_instructions(code) if "FAST" in step.opname)
-    return any(name in (value if isinstance(value, tuple) else (value,)) for value in variables)
-
-
-def tensors_needed(
-    function: Callable[..., Any], arguments: Sequence[Any], is_right: Callable[[Any], bool], least: int = 0
-) -> int:
-    """Return which arguments a function needs as PyTorch's tensors, at least `least`; see `answer`.
+def needed_calling(
+    function: Callable[..., Any],
+    arguments: Sequence[Any],
+    is_right: Callable[[Any], bool],
+    least: Calling = Calling.ARRAYS,
+) -> Calling:
+    """Return the first way, from `least` on, in which a function can be called.
 
     It is called until a result is right. If none is, the answer is `least`, and its error is raised when it is used.
     """
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
-        for level in range(least, LAST_LEVEL + 1):
+        for calling in least.and_later():
             try:
-                if is_right(answer(function, level, arguments)):
-                    return level
+                if is_right(calling.answer(function, arguments)):
+                    return calling
             except Exception as error:
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     return least
@@ -134,24 +63,17 @@ def _no_warnings() -> Iterator[None]:
             filters.remove(ignoring)
 
 
-def answer(function: Callable[..., Any], level: int, arguments: Iterable[Any]) -> Any:
-    """Call a function with arrays (0) or tensors (1, 2; see `with_tensors`), or like these two for each pair (3, 4)."""
-    if level < _PAIRS:
-        return function(*with_tensors(level, arguments))
-    return import_module("cqs.functions.vmapped").of_each_pair(function, with_tensors(level - 2, arguments))
-
-
-def checked_level(
+def checked_calling(
     name: str,
     function: Callable[..., Any],
     answers: Answers,
     sizes: tuple[int, int, int, int],
-    level: int,
+    calling: Calling,
     *,
     may_be_of_pairs: bool = True,
     returns_tensors: bool = False,
-) -> int:
-    """Return a level of `answer` at which a function passes some checks: `level`, or else one for each pair.
+) -> Calling:
+    """Return a way of calling in which a function passes some checks: `calling`, or else one for each pair.
 
     Parameters
     ----------
@@ -160,17 +82,17 @@ def checked_level(
     function : callable
         The function that the caller gave.
     answers : function
-        Function of (level, b, h, queries, keys) that asks it about queries `(n, 1)` and keys `(m,)` of a batch entry
+        Function of (calling, b, h, queries, keys) that asks it about queries `(n, 1)` and keys `(m,)` of a batch entry
         and head, and returns an array `(n, m)`.
     sizes : tuple of int
         Numbers of batch entries, heads, queries and keys, each at least 1. The first and the last head are tried, with
         some dozens of queries and keys.
-    level : int
-        Level to try first.
+    calling : Calling
+        The way to try first.
     may_be_of_pairs : bool
-        Whether levels 3 and 4 may be tried.
+        Whether it may be called for each pair.
     returns_tensors : bool
-        Whether the function returns tensors even at level 0. Else it only gets tensors if it fails there.
+        Whether the function returns tensors even for arrays. Else it only gets tensors if it fails with arrays.
 
     Raises
     ------
@@ -180,32 +102,16 @@ def checked_level(
     """
     has_vmap = may_be_of_pairs and "torch" in sys.modules
     try:
-        _check(name, function, answers, sizes, level, has_vmap and (level > 0 or returns_tensors))
+        _check(name, function, answers, sizes, calling, has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
         if not has_vmap or "unhashable" in str(error):
             raise
-        for other in range(max(_of_pairs(level), level + 1), LAST_LEVEL + 1):
+        for other in (other for other in calling.by_pair.and_later() if other is not calling):
             with suppress(Exception):
                 _check(name, function, answers, sizes, other, has_vmap=False)
                 return other
         raise
-    return level
-
-
-def _of_pairs(level: int) -> int:
-    """Return the level that asks about each pair alone, with the same kind of `b` and `h`."""
-    return LAST_LEVEL if level in (2, LAST_LEVEL) else _PAIRS
-
-
-def with_tensors(level: int, arguments: Iterable[Any]) -> list[Any]:
-    """Return the arguments as they are (0), or with tensors for arrays (1), or for whole numbers as well (2)."""
-    return [as_tensor(x) if level > (1 if isinstance(x, int) else 0) else x for x in arguments]
-
-
-def as_tensor(x: Any) -> Any:
-    """Return a tensor of PyTorch, which shares memory with `x` if possible."""
-    torch: Any = import_module("torch")  # which a worker process may not have imported yet
-    return x if isinstance(x, torch.Tensor) else torch.asarray(x)
+    return calling
 
 
 def some_tokens(n: int) -> Integers:
@@ -216,30 +122,35 @@ def some_tokens(n: int) -> Integers:
 
 
 def _check(
-    name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...], level: int, has_vmap: bool
+    name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...], calling: Calling, has_vmap: bool
 ) -> None:
-    """Check a function at one level; see `checked_level`.
+    """Check a function in one way of calling; see `checked_calling`.
 
     It is not tried again if only arrays that it uses are others than before, as in each training step.
     """
     identity = _identity_of(function)
-    if (identity, sizes, level, has_vmap) in _TRIED:
+    if (identity, sizes, calling, has_vmap) in _TRIED:
         return
     (n_entries, n_heads), (queries, keys) = sizes[:2], map(some_tokens, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
-    if _of_pairs(level) == _PAIRS and inverts_truths(lambda zero: answers(level, zero, zero, *first)):
+    if calling.gives_ints and inverts_truths(lambda zero: answers(calling, zero, zero, *first)):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
         raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
     last = n_entries - 1, n_heads - 1
-    if has_vmap and level < _PAIRS and any(_is_of_one_pair(answers, level, h, queries, keys) for h in {(0, 0), last}):
+    if (
+        has_vmap
+        and not calling.is_by_pair
+        and any(_is_of_one_pair(answers, calling, h, queries, keys) for h in {(0, 0), last})
+    ):
         rule, remedy = "answer for each pair of query and key alone", "reduce over axes of your own, as in `.sum(-1)`"
         raise OptionError.of(name, rule, "a function that combines several", remedy)
-    pair = _dependent_pair(answers, level, (0, 0), queries, keys, has_vmap)
+    pair = _dependent_pair(answers, calling, (0, 0), queries, keys, has_vmap)
     if pair is None and n_entries * n_heads > 1:
         try:
-            pair = _dependent_pair(answers, level, last, queries, keys, has_vmap)
+            pair = _dependent_pair(answers, calling, last, queries, keys, has_vmap)
         except Exception:  # ignored if there is no other way: a shorter text may have no answers for its padding
-            if "torch" in sys.modules and _has_answers(lambda: answers(LAST_LEVEL, *last, queries[:, None], keys)):
+            ask = partial(answers, Calling.PAIRS_OF_ONLY_TENSORS, *last, queries[:, None], keys)
+            if "torch" in sys.modules and _has_answers(ask):
                 raise
     if pair is not None:
         rule = "answer for each pair of query and key alone"
@@ -249,18 +160,20 @@ def _check(
     if identity:
         if len(_TRIED) == _MOST_TRIED:
             _TRIED.clear()
-        _TRIED.add((identity, sizes, level, has_vmap))
+        _TRIED.add((identity, sizes, calling, has_vmap))
 
 
-def _is_of_one_pair(answers: Answers, level: int, head: tuple[int, int], queries: Integers, keys: Integers) -> bool:
+def _is_of_one_pair(
+    answers: Answers, calling: Calling, head: tuple[int, int], queries: Integers, keys: Integers
+) -> bool:
     """Whether a function of tensors combines the pairs of a block, and works if it is asked about each alone."""
 
-    def ask(level: int, rows: Sequence[int], columns: Sequence[int]) -> object:
-        return answers(level, *head, queries.take(rows, mode="wrap")[:, None], keys.take(columns, mode="wrap"))
+    def ask(calling: Calling, rows: Sequence[int], columns: Sequence[int]) -> object:
+        return answers(calling, *head, queries.take(rows, mode="wrap")[:, None], keys.take(columns, mode="wrap"))
 
     with suppress(Exception), _no_warnings():
-        is_mixing: bool = import_module("cqs.functions.mixing").mixes_pairs(partial(ask, max(level, 1)))
-        return is_mixing and any(_has_answers(partial(ask, n, (0, 1), (0, 1))) for n in (_PAIRS, LAST_LEVEL))
+        is_mixing: bool = import_module("cqs.functions.mixing").mixes_pairs(partial(ask, max(calling, Calling.TENSORS)))
+        return is_mixing and any(_has_answers(partial(ask, way, (0, 1), (0, 1))) for way in Calling.PAIRS.and_later())
     return False
 
 
@@ -272,22 +185,24 @@ def _has_answers(ask: Callable[[], object]) -> bool:
 
 
 def _dependent_pair(
-    answers: Answers, level: int, head: tuple[int, int], queries: Integers, keys: Integers, has_vmap: bool
+    answers: Answers, calling: Calling, head: tuple[int, int], queries: Integers, keys: Integers, has_vmap: bool
 ) -> tuple[int, int] | None:
     """Return a query and a key about which a function answers otherwise alone than in a block, if any are found."""
-    together = answers(level, *head, queries[:, None], keys)
-    if level >= _PAIRS:
+    together = answers(calling, *head, queries[:, None], keys)
+    if calling.is_by_pair:
         return None
     samples = _samples(queries, keys)
     if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so they are only suspects
         with suppress(Exception), _no_warnings():
-            each = answers(_of_pairs(level), *head, queries[:, None], keys)
+            each = answers(calling.by_pair, *head, queries[:, None], keys)
             suspects = np.argwhere(_differ(each, together, together))
             spread = suspects[:: max(len(suspects) // _FEW, 1)][:_FEW]
             samples = [(spread, 2), *samples] if len(suspects) else []
     for places, least in samples:
         i, j = places.T
-        alone = [answers(level, *head, x[None, None], y[None])[0, 0] for x, y in zip(queries[i], keys[j], strict=True)]
+        alone = [
+            answers(calling, *head, x[None, None], y[None])[0, 0] for x, y in zip(queries[i], keys[j], strict=True)
+        ]
         differs = _differ(np.array(alone), together[i, j], together)
         if differs.sum() >= least:
             return int(queries[i][differs][0]), int(keys[j][differs][0])

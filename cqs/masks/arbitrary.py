@@ -12,7 +12,9 @@ from array_api_compat import is_array_api_obj, is_jax_array
 
 from cqs.checks import broadcasts
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
-from cqs.functions.probing import answer, checked_level, described, of_arrays, takes, tensors_needed, uses_argument
+from cqs.functions.calling import Calling
+from cqs.functions.probing import checked_calling, needed_calling
+from cqs.functions.signatures import described, of_arrays, takes, uses_argument
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
 from cqs.masks.padding import padding_of
 from cqs.pickling import reduce_compactly
@@ -129,7 +131,7 @@ class Predicate(PerHeadMask):
     """
 
     function: Callable[..., Any]
-    _tensors: int = field(default=0, kw_only=True, repr=False)
+    _calling: Calling = field(default=Calling.ARRAYS, kw_only=True, repr=False)
     _is_bound: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
@@ -150,7 +152,7 @@ class Predicate(PerHeadMask):
             return self._rule
         *batch, h = index
         b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
-        return _Rule(self.function, b, h, self._tensors)
+        return _Rule(self.function, b, h, self._calling)
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""
@@ -161,23 +163,23 @@ class Predicate(PerHeadMask):
             dtypes.append(str(getattr(seen, "dtype", type(seen))))
             return "bool" in dtypes[-1]
 
-        tensors = tensors_needed(self.function, sample, is_right)
+        calling = needed_calling(self.function, sample, is_right)
         uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
         lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 
-        def answers(level: int, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
-            return _Rule(self.function, b, h, level).visible(q_idx, k_idx)
+        def answers(calling: Calling, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
+            return _Rule(self.function, b, h, calling).visible(q_idx, k_idx)
 
         if math.prod((*heads, n_queries, n_keys)) > 0:
             sizes = math.prod(lead[:-1]), lead[-1], n_queries, n_keys
-            tensors = checked_level(
-                "mask", self.function, answers, sizes, tensors, returns_tensors="torch.bool" in dtypes
+            calling = checked_calling(
+                "mask", self.function, answers, sizes, calling, returns_tensors="torch.bool" in dtypes
             )
-        return replace(self, _full=() if math.prod(lead) == 1 else lead, _tensors=tensors, _is_bound=True)
+        return replace(self, _full=() if math.prod(lead) == 1 else lead, _calling=calling, _is_bound=True)
 
     @property
     def _rule(self) -> "_Rule":
-        return _Rule(self.function, 0, 0, self._tensors)
+        return _Rule(self.function, 0, 0, self._calling)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, if it is the same for all batch entries and heads; otherwise ask the mask `at` one."""
@@ -195,13 +197,13 @@ class _Rule(EvaluatedMask):
     function: Callable[..., Any]
     b: int
     h: int
-    tensors: int = 0  # see `cqs.functions.probing.answer`
+    calling: Calling
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, and check the dtype and shape of its result."""
         with of_arrays("mask", "be a function of (b, h, q_idx, k_idx)"):
             arguments = self.b, self.h, q_idx.copy(), k_idx.copy()  # which the function may change
-            seen = answer(self.function, self.tensors, arguments)
+            seen = self.calling.answer(self.function, arguments)
             seen = np.asarray(seen.cpu() if getattr(seen, "is_cuda", False) else seen)
         shape = np.broadcast_shapes(q_idx.shape, k_idx.shape)
         if seen.dtype != bool:

@@ -13,16 +13,9 @@ from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import is_of_jax, is_tensor, namespace_of, on_host
 from cqs.errors import BackendError, OptionError, ShapeError
-from cqs.functions.probing import (
-    answer,
-    as_tensor,
-    checked_level,
-    described,
-    of_arrays,
-    takes,
-    tensors_needed,
-    uses_argument,
-)
+from cqs.functions.calling import Calling, as_tensor
+from cqs.functions.probing import checked_calling, needed_calling
+from cqs.functions.signatures import described, of_arrays, takes, uses_argument
 from cqs.problem import AttentionProblem
 from cqs.types import Array
 
@@ -71,30 +64,31 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     if of_tensors:
         import_module("torch")
 
-    def called(level: int) -> ScoreMod:
-        return OfTensors(score_mod, level) if level > 0 else score_mod
+    def called(calling: Calling) -> ScoreMod:
+        return OfTensors(score_mod, calling) if calling.gives_tensors else score_mod
 
-    def answers(level: int, b: int, h: int, q_idx: Any, k_idx: Any) -> npt.NDArray[Any]:
-        return np.asarray(on_host(of_head(called(level), b, h, *made_up(like, problem, q_idx, k_idx))))
+    def answers(calling: Calling, b: int, h: int, q_idx: Any, k_idx: Any) -> npt.NDArray[Any]:
+        return np.asarray(on_host(of_head(called(calling), b, h, *made_up(like, problem, q_idx, k_idx))))
 
     scores, *tokens = made_up(like, problem)
     arguments = scores, 0, 0, *tokens
-    least = int(of_tensors or is_tensor(like))
-    level = tensors_needed(score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
+    least = Calling.TENSORS if of_tensors or is_tensor(like) else Calling.ARRAYS
+    calling = needed_calling(score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
     try:
-        new = answer(score_mod, level, arguments) if level > 0 else None
-        returns_tensors = is_tensor(of_head(called(level), 0, 0, scores, *tokens))
+        new = calling.answer(score_mod, arguments) if calling.gives_tensors else None
+        returns_tensors = is_tensor(of_head(called(calling), 0, 0, scores, *tokens))
     except Exception:  # raised again when it is used, unless it is written for another device
-        return called(level)
+        return called(calling)
     if getattr(new, "requires_grad", False) and not isinstance(score_mod, Capturing):
         raise OptionError.of("score_mod", *LOST)
     function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
-    is_of_tensors = level > 0 or returns_tensors  # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
+    # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
+    is_of_tensors = calling.gives_tensors or returns_tensors
     heads = prod(problem.batch), problem.n_heads
     n_entries, n_heads = (n if uses_argument(function, place) else 1 for place, n in enumerate(heads, 1))
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
     kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors}
-    return called(checked_level("score_mod", function, answers, sizes, level, **kind))
+    return called(checked_calling("score_mod", function, answers, sizes, calling, **kind))
 
 
 def made_up(
@@ -141,12 +135,12 @@ class OfTensors:
     ----------
     function : callable
         The function that the caller gave.
-    level : int
-        Which arguments it needs as tensors, see `answer`.
+    calling : Calling
+        How it has to be called.
     """
 
     function: ScoreMod
-    level: int
+    calling: Calling
 
     def __call__(self, scores: Array, *indices: Any) -> Array:
         """Call the function. Only scores that require gradients get a result with a history."""
@@ -158,7 +152,7 @@ class OfTensors:
             )
             raise OptionError.of("score_mod", rule, "one that needs tensors", remedy)
         with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
-            new: Array = answer(self.function, self.level, (scores, *indices))
+            new: Array = self.calling.answer(self.function, (scores, *indices))
         return new if is_tensor(scores) else np.asarray(as_tensor(new).to(as_tensor(scores).dtype))
 
 

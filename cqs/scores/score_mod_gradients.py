@@ -8,7 +8,7 @@ from typing import Any
 
 from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
-from cqs.functions.probing import as_tensor
+from cqs.functions.calling import as_tensor
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, made_up, of_head
 from cqs.types import Array

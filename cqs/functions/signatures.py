@@ -1,0 +1,72 @@
+"""The parameters of a caller's function, and errors that explain them."""
+
+import dis
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FunctionType
+from typing import Any
+
+from cqs.errors import CQSError, OptionError
+
+__all__ = ["described", "of_arrays", "takes", "uses_argument"]
+
+
+def described(function: Callable[..., Any]) -> str:
+    """Return a function's name and parameters, for an error message.
+
+    >>> described(lambda q_idx, k_idx: True)
+    '<lambda>(q_idx, k_idx)'
+    """
+    return f"{getattr(function, '__name__', repr(function))}{inspect.signature(function)}"
+
+
+@contextmanager
+def of_arrays(name: str, rule: str) -> Iterator[None]:
+    """Replace errors of a caller's function that is not written for arrays by one that explains its arguments.
+
+    Raises
+    ------
+    OptionError
+        In place of a `TypeError` or `ValueError`, or a `RuntimeError` of torch about the truth value of an array.
+    """
+    try:
+        yield
+    except CQSError:
+        raise
+    except (TypeError, ValueError, RuntimeError) as error:
+        if isinstance(error, RuntimeError) and "oolean value" not in str(error):
+            raise  # such as memory running out, which is handled elsewhere
+        remedy = (
+            "its arguments are arrays: use &, |, ~, `where` and `isin`, in place of `and`, `or`, `not`, `if` and `in`"
+        )
+        raise OptionError.of(name, rule, f"{type(error).__name__}: {error}", remedy) from error
+
+
+def takes(function: Callable[..., Any], n: int) -> bool:
+    """Return whether a function can be called with n positional arguments; True if it has no signature.
+
+    >>> takes(lambda a, b: a, 2), takes(lambda a, b: a, 5), takes(max, 5)
+    (True, False, True)
+    """
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):  # true of many functions written in C
+        return True
+    try:
+        signature.bind(*range(n))
+    except TypeError:
+        return False
+    return True
+
+
+def uses_argument(function: Callable[..., Any], position: int) -> bool:
+    """Whether a function may use one of its arguments, judging by its bytecode."""
+    if not isinstance(function, FunctionType) or function.__code__.co_argcount <= position:
+        return True
+    code = function.__code__
+    name = code.co_varnames[position]
+    if name in code.co_cellvars or {"locals", "vars", "eval", "exec", "dir"} & set(code.co_names):
+        return True
+    variables = (step.argval for step in dis.get_instructions(code) if "FAST" in step.opname)
+    return any(name in (value if isinstance(value, tuple) else (value,)) for value in variables)
