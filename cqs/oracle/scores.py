@@ -6,7 +6,6 @@ from typing import Any, Self
 
 import numpy as np
 
-from cqs.masks.entries import entry
 from cqs.oracle.forward import as_numpy
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
@@ -34,30 +33,40 @@ class ScoreFormula:
 
     def of_head(self, head: tuple[int, ...], queries: Integers, keys: Integers, scores: Floats) -> Floats:
         """Change the scaled scores `(queries, keys)` of one head, given their positions. The caller rounds them."""
-        p, dtype, q_idx = self.problem, scores.dtype.type, queries[:, None]
-        if self.softcap is not None:
-            scores = self.softcap * np.tanh(scores / self.softcap)
-        if isinstance(self.bias, ALiBi):
-            distances = abs(q_idx + entry(self.bias.offset, head[:-1]) - keys)
-            scores = scores - dtype(self.bias.slopes[head[-1]]) * distances
-        elif isinstance(self.bias, Relative):
-            table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))
-            scores = scores + table[head][keys - q_idx + p.n_queries - 1]
-        elif self.bias is not None:
-            full = np.broadcast_to(self.bias, (*p.batch, p.n_heads, p.n_queries, p.n_keys))
-            scores = scores + full[head][q_idx, keys]
-        if self.score_mod is not None:
-            b = int(np.ravel_multi_index(head[:-1], p.batch)) if p.batch else 0
-            scores = self.score_mod(scores.copy(), b, head[-1], q_idx.copy(), keys.copy())
-        return scores
+        scores = self._capped_and_biased(head, queries[:, None], keys, scores)
+        return self._modified(head, queries[:, None], keys, scores)
 
     def of_all(self, keys: Integers, scores: Floats) -> Floats:
         """Change the scaled scores of all heads and queries, `(*B, G, H / G, T, keys)`."""
         p = self.problem
         if self.softcap is None and self.bias is None and self.score_mod is None:
             return scores
-        by_head = scores.reshape(*p.lse_shape, len(keys))
-        changed = np.empty_like(by_head)
+        *heads, q_idx, _ = np.indices((*p.lse_shape, 1), sparse=True)
+        changed = self._capped_and_biased(tuple(heads), q_idx, keys, scores.reshape(*p.lse_shape, len(keys)))
+        if self.score_mod is None:
+            return changed.astype(scores.dtype, copy=False).reshape(scores.shape)
+        modified = np.empty(changed.shape, scores.dtype)
         for head in np.ndindex(*p.batch, p.n_heads):
-            changed[head] = self.of_head(head, np.arange(p.n_queries), keys, by_head[head])
-        return changed.reshape(scores.shape)
+            modified[head] = self._modified(head, q_idx.reshape(-1, 1), keys, changed[head])
+        return modified.reshape(scores.shape)
+
+    def _capped_and_biased(self, head: tuple[Any, ...], q_idx: Integers, keys: Integers, scores: Floats) -> Floats:
+        """Apply soft cap and bias. `head` has an index, or an array of indices, for each batch axis and for heads."""
+        p = self.problem
+        if self.softcap is not None:
+            scores = self.softcap * np.tanh(scores / self.softcap)
+        if isinstance(self.bias, ALiBi):
+            offsets, slopes = np.broadcast_to(self.bias.offset, p.batch), np.asarray(self.bias.slopes, scores.dtype)
+            scores = scores - slopes[head[-1]] * abs(q_idx + offsets[head[:-1]] - keys)
+        elif isinstance(self.bias, Relative):
+            table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))
+            scores = scores + table[*head, keys - q_idx + p.n_queries - 1]
+        elif self.bias is not None:
+            scores = scores + np.broadcast_to(self.bias, (*p.lse_shape, p.n_keys))[*head, q_idx, keys]
+        return scores
+
+    def _modified(self, head: tuple[int, ...], q_idx: Integers, keys: Integers, scores: Floats) -> Floats:
+        if self.score_mod is None:
+            return scores
+        b = int(np.ravel_multi_index(head[:-1], self.problem.batch)) if self.problem.batch else 0
+        return self.score_mod(scores.copy(), b, head[-1], q_idx.copy(), keys.copy())
