@@ -65,7 +65,9 @@ def runs_around(parts: Iterable[tuple[int, Booleans]], most_gap: int, few: int =
     """
     found, n_cuts = [np.empty(0, np.int64)], 0  # start and stop of each run
     for first, seen in ((first + n, x[n : n + _AT_ONCE]) for first, x in parts for n in range(0, len(x), _AT_ONCE)):
-        cuts = np.flatnonzero(np.diff(seen, prepend=False, append=False)) + first
+        padded = np.zeros(len(seen) + 2, bool)  # `np.diff` takes ten times as long to pad a short array
+        padded[1:-1] = seen
+        cuts = np.flatnonzero(padded[1:] != padded[:-1]) + first
         n_cuts += len(cuts)
         if len(cuts):
             found.append(cuts if n_cuts <= 2 * few else _closed(cuts, most_gap))

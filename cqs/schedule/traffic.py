@@ -17,7 +17,8 @@ from cqs.schedule.task import Task
 
 __all__ = ["TaskReads", "Traffic", "counted_reads", "estimated_reads", "traffic"]
 
-_MOST_ROWS_ASKED = 512  # most rows of a grid whose reach is computed; it is extrapolated to the others
+# The reach of some rows of a grid is computed, and extrapolated to the others: of one for so many pairs, within limits.
+_PAIRS_FOR_A_ROW, _FEW_ROWS_ASKED, _MOST_ROWS_ASKED = 1 << 22, 64, 512
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +135,8 @@ def estimated_reads(
     n_keys = R * S
     if not (mask := outline_of(problem.mask)).hides_nothing:
         masks = [mask] if mask.is_shared else list(map(mask.at, some_heads(mask.lead)))
-        most = _MOST_ROWS_ASKED // max(len(masks), 1)
+        affordable = max(problem.n_batch_heads * T * S // _PAIRS_FOR_A_ROW, _FEW_ROWS_ASKED)
+        most = min(affordable, _MOST_ROWS_ASKED // max(len(masks), 1))
         sampled = range(R) if most >= R else [i * R // most for i in range(most)]
         tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
         n_keys = sum(_reached(masks, rows, S) for rows in tokens) * R // len(sampled)
