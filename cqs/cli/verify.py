@@ -37,7 +37,8 @@ also compared with what rounding can do. Exit code 1: the result is not exact.
 
 A DUMP is one .safetensors file or .npz with the arrays q, k, v and out, and
 perhaps lse, which is then checked as well. So are dq, dk and dv, which need
-dout and lse. Keep the dtypes of the kernel.
+dout and lse. Keep the dtypes of the kernel. Of INPUTS.npz, only q, k and v are
+read.
 
 examples:
   cqs verify q.npy k.npy v.npy out.npy --causal
