@@ -3,7 +3,6 @@
 import numbers
 import operator
 import os
-from collections.abc import Sequence
 
 import numpy as np
 
@@ -11,7 +10,6 @@ from cqs.errors import BackendError, CQSError, OptionError
 
 __all__ = [
     "as_index",
-    "broadcasts",
     "check_inputs",
     "check_listener",
     "check_names",
@@ -20,15 +18,6 @@ __all__ = [
     "true_or_false",
     "whole_number",
 ]
-
-
-def broadcasts(shape: Sequence[int], full: Sequence[int]) -> bool:
-    """Return whether arrays of this shape broadcast to the full shape.
-
-    >>> broadcasts((3, 1), (2, 3, 4)), broadcasts((2, 1), (2, 3, 4))
-    (True, False)
-    """
-    return len(shape) <= len(full) and all(n in (1, m) for n, m in zip(shape[::-1], full[::-1], strict=False))
 
 
 def whole_number(name: str, value: object, least: int, remedy: str, error: type[CQSError] = OptionError) -> int:

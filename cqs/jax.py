@@ -10,7 +10,8 @@ import numpy.typing as npt
 import cqs.api
 from cqs.backend.arrays import is_of_jax
 from cqs.backward import attention_backward, sink_logits_backward
-from cqs.checks import broadcasts, true_or_false
+from cqs.broadcasting import broadcasts
+from cqs.checks import true_or_false
 from cqs.errors import BackendError, CQSError, OptionError, ShapeError, refuse_unknown
 from cqs.masks import And, Causal, Dense, Mask, Predicate
 from cqs.masks.algebra import operands_of

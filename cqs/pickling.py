@@ -6,6 +6,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from cqs.broadcasting import unexpanded
+
 __all__ = ["needed_at", "reduce_compactly"]
 
 Place = tuple[slice, ...]  # one for each axis
@@ -51,7 +53,7 @@ def _packed(x: Any) -> Any:
     if not isinstance(x, np.ndarray):
         return x
     places = x.places if isinstance(x, _Needed) else None
-    numbers = x.view(np.ndarray)[(*(slice(None if step else 1) for step in x.strides), ...)]
+    numbers = unexpanded(x.view(np.ndarray))
     if places is None and numbers.shape == x.shape:
         return numbers
     places = [(slice(None),) * x.ndim] if places is None else places

@@ -12,7 +12,7 @@ import torch
 from cqs.autograd.captured import Uses
 from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
 from cqs.backend.arrays import is_tensor
-from cqs.backend.dlpack import unexpanded
+from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem

@@ -11,10 +11,11 @@ from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 from cqs.backend.arrays import is_negative, may_have_derivative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.graphs import is_traced_by_torch
+from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
-__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "unexpanded"]
+__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast"]
 
 
 def borrowed(
@@ -92,11 +93,6 @@ def converted(tensor: Array, dtype: Any) -> Array:
     if tensor.dtype == dtype or not is_plain or all(tensor.stride()):
         return tensor.to(dtype)
     return unexpanded(tensor).to(dtype).expand(tensor.shape)
-
-
-def unexpanded(tensor: Array) -> Array:
-    """Return a view of a tensor in which the axes that `expand` has repeated have length 1."""
-    return tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
 
 
 def _borrowed_from_jax(arguments: dict[str, Any]) -> tuple[tuple[Any, ...], Callable[[Array], Array]]:

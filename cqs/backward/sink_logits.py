@@ -5,7 +5,7 @@ from math import prod
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, row_dots, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backward.source import check_dlse, defined_dlse
-from cqs.checks import broadcasts
+from cqs.broadcasting import broadcasts
 from cqs.errors import DTypeError, ShapeError
 from cqs.kernels.recomputed_weights import unseeing
 from cqs.problem import DTYPES, dtype_name

@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 import cqs.masks
+from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
@@ -137,7 +138,7 @@ def _value(name: str, value: Any, reads: bool) -> Any:
         return value
     if isinstance(value, np.ndarray):
         # broadcast axes are hashed only once, so the length of each axis is stored both with and without broadcasting
-        once = value[tuple(slice(0, 1) if stride == 0 else slice(None) for stride in value.strides)]
+        once = unexpanded(value)
         shapes = {"shape": list(value.shape), "numbers": list(once.shape), "dtype": str(value.dtype)}
         return shapes | {_HASH: _array_hash(once) if reads else None}
     kind = type(value)

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array
 
-from cqs.checks import broadcasts
+from cqs.broadcasting import broadcasts, index_before_broadcast
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling
@@ -59,8 +59,7 @@ class Dense(EvaluatedMask):
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
-        lead_index = index[len(index) - len(self.lead) :]
-        return Dense(self.array[tuple(i if n > 1 else 0 for i, n in zip(lead_index, self.lead, strict=True))])
+        return Dense(self.array[index_before_broadcast(index, self.lead)])
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last two axes to T and S, without a copy. Raise a `ShapeError` if the shape does not broadcast.

@@ -8,7 +8,8 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
-from cqs.checks import broadcasts, whole_number
+from cqs.broadcasting import broadcasts, index_before_broadcast
+from cqs.checks import whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
 from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
@@ -106,8 +107,7 @@ class Blocks(Mask):
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
-        lead_index = index[len(index) - len(self.lead) :]
-        place = tuple(i if n > 1 else 0 for i, n in zip(lead_index, self.lead, strict=True))
+        place = index_before_broadcast(index, self.lead)
         return self._with(self.layout[place], self._turns[place])
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from cqs.checks import broadcasts
+from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.mask import Mask
 from cqs.types import Integers

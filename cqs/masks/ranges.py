@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.checks import broadcasts
+from cqs.broadcasting import broadcasts, index_before_broadcast
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
@@ -94,8 +94,7 @@ class Ranges(Mask):
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
-        lead_index = index[len(index) - len(self.lead) :]
-        place = tuple(i if n > 1 else 0 for i, n in zip(lead_index, self.lead, strict=True))
+        place = index_before_broadcast(index, self.lead)
         return self._with(*(x[place] for x in self._bounds))
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:

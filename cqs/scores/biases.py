@@ -10,7 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.arrays import may_have_derivative, namespace_of
-from cqs.checks import as_index, broadcasts, whole_number
+from cqs.broadcasting import broadcasts
+from cqs.checks import as_index, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.masks.conversion import is_causal_bias
 from cqs.masks.entries import Entries, entries

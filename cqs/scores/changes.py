@@ -7,6 +7,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from cqs.broadcasting import index_before_broadcast
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
@@ -116,10 +117,7 @@ class Scores:
         if isinstance(bias, ALiBi):
             bias = ALiBi([bias.slopes[index[-1] if len(bias.slopes) > 1 else 0]], entry(bias.offset, index[:-1]))
         elif bias is not None:
-            lead = lead_of(bias)
-            indices = index[len(index) - len(lead) :]
-            place = (*(i if n > 1 else 0 for i, n in zip(indices, lead, strict=True)), ...)
-            bias = with_numbers(bias, numbers_of(bias)[place])
+            bias = with_numbers(bias, numbers_of(bias)[*index_before_broadcast(index, lead_of(bias)), ...])
         if score_mod is not None:
             *batch, h = index
             b = int(np.ravel_multi_index(batch, self.heads[:-1])) if batch else 0

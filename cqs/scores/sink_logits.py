@@ -1,7 +1,7 @@
 """Logits that take part in every softmax of a head, and have no value."""
 
 from cqs.backend.arrays import dtype_of, namespace_of
-from cqs.checks import broadcasts
+from cqs.broadcasting import broadcasts
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.types import Array
