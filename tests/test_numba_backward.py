@@ -369,3 +369,12 @@ def test_a_hidden_key_that_only_the_first_table_reads_doubles_no_gradient(monkey
     spoilt[:, 5] = np.nan
     found = cqs.attention_backward(dout, q, spoilt, v, *results, mask=mask, workers=1)
     assert_exact_gradients(found, dout, q, k, v, mask=mask)
+
+
+def test_the_last_few_rows_of_a_block_are_rounded_as_in_the_forward_pass() -> None:
+    rng = np.random.default_rng(0)
+    q, k = (100 * rng.standard_normal((1, n, 64), np.float32) for n in (450, 40))
+    v, dout = np.ones((1, 40, 8), np.float32), np.eye(450, 8, -442, np.float32)[None]
+    out, lse = cqs.attention(q, k, v, workers=1, kernel="numba", return_lse=True)
+    weights = cqs.attention_backward(dout, q, k, v, out, lse, kernel="numba").dv
+    np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)

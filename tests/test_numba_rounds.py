@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+import cqs
+
 pytest.importorskip("numba")
 
 from numba import int64, void
@@ -129,3 +131,26 @@ def test_where_a_round_cannot_be_made_one_thread_is_told() -> None:
     with pytest.raises(MemoryError):
         rounds.after(first)
     assert rounds.after(first) is None
+
+
+@pytest.mark.parametrize(("dtype", "T", "mask"), [("float32", 301, SlidingWindow(200)), ("float64", 5, None)])
+def test_what_a_buffer_held_before_changes_no_bit(
+    dtype: str, T: int, mask: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng, buffer = np.random.default_rng(0), Workspace.buffer
+    q, k, v = (rng.standard_normal((16, n, 64), dtype) for n in (T, 1000, 1000))
+    v[..., 1:] *= np.finfo(dtype).tiny  # sums that a needless rescaling would round to 0
+
+    def attended(most: float) -> np.ndarray:
+        def filled(*args: Any) -> Any:
+            array = buffer(*args)
+            array[...] = rng.uniform(0, most, array.shape)
+            return array
+
+        monkeypatch.setattr(Workspace, "buffer", filled)
+        heads = (
+            cqs.attention(*(x[None] for x in head), mask=mask, kernel="numba") for head in zip(q, k, v, strict=True)
+        )
+        return np.stack(list(heads))
+
+    np.testing.assert_array_equal(attended(0), attended(300))

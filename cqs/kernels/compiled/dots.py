@@ -16,7 +16,7 @@ from .number import IS_DOUBLE, ITEM, OWN_KIND, as_real
 from .prefetching import generate_prefetch
 from .vectors import LANES, VECTOR, VECTOR_TYPE, compiled, interleaved, load_vector, pointer, spread, store
 
-__all__ = ["are_few", "score_few"]
+__all__ = ["are_few", "is_of_few", "score_few"]
 
 _FEW = 6  # queries; with more, a tile is faster
 _INTEGER = ir.IntType(64)
@@ -24,8 +24,14 @@ _INTEGER = ir.IntType(64)
 
 @register_jitable
 def are_few(n_queries, width):
-    """Return whether `score_few` computes the scores of these queries."""
+    """Return whether `score_few` computes the scores of a block with these queries."""
     return n_queries <= _FEW and width % LANES == 0
+
+
+@register_jitable
+def is_of_few(panel):
+    """Return `are_few` of a panel's block. The short last panel of many is rounded as in the backward pass."""
+    return panel.lane == 0 and are_few(panel.n_lanes, panel.depth)
 
 
 def _dots_of(kind):
@@ -97,7 +103,7 @@ def _store_below(typing, vector, address, row_bytes, n):
 
 @compiled(void(*[int64] * 8, types.UniTuple(int64, 2)))
 def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
-    """Write a tile of scores, `(n_keys, 64)`. Only the first vector of each row is written, with 0 after the queries.
+    """Write a tile of scores, `(n_keys, 64)`. Only vectors with queries are written, with 0 after the last one.
 
     Parameters
     ----------
@@ -118,7 +124,8 @@ def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
     for i in range(0, n_keys, LANES):
         n, place = min(LANES, n_keys - i), tile + i * row
         for j in range(n):
-            store(zero, place + j * row)
+            for lane in range(0, n_queries, LANES):
+                store(zero, place + j * row + lane * ITEM)
         for r in range(n_queries):
             keys, query = k + i * k_row, queries + r * width * ITEM
             if IS_DOUBLE or kind == OWN_KIND:

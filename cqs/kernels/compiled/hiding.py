@@ -126,6 +126,9 @@ def _spread_bounds(bounds, n_rows, lane, n_lanes, between):
         least_first, most_first = min(least_first, first), max(most_first, first)
         least_end, most_end = min(least_end, end), max(most_end, end)
         row = row + 1 if row + 1 < n_rows else 0
+    for j in range(n_lanes, -(-n_lanes // LANES) * LANES):  # old bounds there could make a whole vector be rescaled
+        write(_ZERO, between + j * ITEM)
+        write(_ZERO, between + ROW + j * ITEM)
     return least_first, most_first, least_end, most_end
 
 

@@ -17,7 +17,7 @@ from cqs.schedule.scratch import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
-from .dots import are_few
+from .dots import is_of_few
 from .functions import LIFT
 from .hiding import Flags
 from .joined import join_keys
@@ -167,7 +167,7 @@ def _fill_panel(panel, queries, batch, head, first_row, factor, rows):
         n_packed = padded(panel.depth)
         fill(beside + n_packed * ROW, (steps * STEP - n_packed) * PANEL, _ZERO)
         return split_panel(beside, padded(panel.n_lanes) // LANES, steps, panel.pieces, panel.queries)
-    if are_few(panel.n_lanes, panel.depth):
+    if is_of_few(panel):
         copy_queries(queries, *lanes, panel.queries)
     else:
         pack_queries(queries, *lanes, rows, panel.queries)

@@ -1,12 +1,11 @@
 """Attention of a block of queries to some keys: tiles of scores become weights, and are multiplied by values."""
 
-import numpy as np
 from numba import boolean, int64, njit, void
 from numba.extending import register_jitable
 
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
-from .dots import are_few, score_few
+from .dots import are_few, is_of_few, score_few
 from .functions import LIFT, lifted_exp2
 from .hiding import (
     Keys,
@@ -30,7 +29,7 @@ from .vectors import LANES, VECTOR_BYTES, any_less, compiled, inlined, load, spr
 
 __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
-_ZERO, _NOTHING = as_real(0), as_real(-np.inf)
+_ZERO = as_real(0)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
 _MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of the rows saves more time than it takes
@@ -167,7 +166,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
     tile, n_vectors = room.tile, -(-panel.n_lanes // LANES)
     factors, totals = room.between + 2 * ROW, panel.sums + panel.width * ROW
-    if are_few(panel.n_lanes, panel.depth):
+    if is_of_few(panel):
         score_few(k, keys.k_row, keys.k_type, n, panel.queries, panel.n_lanes, panel.depth, tile, k_ahead)
     else:
         multiply_ahead(

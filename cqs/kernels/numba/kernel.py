@@ -68,8 +68,8 @@ def attend(
     `block_bytes`, and less with smaller blocks.
 
     The NumPy kernel computes calls with a `score_mod`. In smaller blocks, it also computes other changes that
-    `is_compiled` rejects, byte-swapped arrays, heads of width 0, scales that `can_scale` rejects, and single blocks
-    whose results are not finite or all tiny.
+    `is_compiled` rejects, heads of width 0, scales that `can_scale` rejects, and single blocks whose results are not
+    finite or all tiny.
     """
     if _is_computed(q, chunks, scale, region):
         return _Call.of(q, chunks, scale, region, block_bytes).computed(threads)
@@ -104,10 +104,8 @@ def _is_computed(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Re
     if not is_compiled(region):
         return False
     dtype = DTYPES[dtype_name(q)].accumulator
-    is_native = q.dtype.isnative and all(k.dtype.isnative and v.dtype.isnative for k, v in chunks)
-    if is_native:
-        check_chunks(q, chunks, region)  # the loops read by address
-    return is_native and q.shape[-1] > 0 and can_scale(scale, dtype) and compiled("loops", dtype) is not None
+    check_chunks(q, chunks, region)  # the loops read by address
+    return q.shape[-1] > 0 and can_scale(scale, dtype) and compiled("loops", dtype) is not None
 
 
 def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial]) -> None:
@@ -164,8 +162,7 @@ def factors(scale: float, dtype: str = "float32") -> tuple[np.floating, np.float
     """Return factors for the queries and for the scores, such that weights are 2 to the power of the scores.
 
     The first is a power of 2, at most 1, with the sign of the scale. Multiplying by it is exact except for queries near
-    the smallest numbers of the dtype, and scores that fit the dtype do not overflow before the second factor is
-    applied.
+    the smallest numbers of the dtype, and products are at most three times as large as the scores.
     """
     real, in_all = REALS[dtype], scale * log2(e)
     exponent = min(max(frexp(in_all)[1], -_MOST_EXPONENT), 0)
