@@ -114,3 +114,26 @@ def test_a_function_that_cannot_be_pickled_is_refused(option: str, processes: Pr
     x = np.ones((2, 64, 8), np.float32)
     with pytest.raises(OptionError, match=r"`engine` must be able to pickle .* with `def`, at the top of a module"):
         cqs.attention(x, x, x, workers=3, engine=processes, **options)
+
+
+def test_no_task_of_a_thread_pool_runs_after_its_call_has_failed() -> None:
+    """It would read arrays that the caller may change, and a job would save the result."""
+    x, both, n_running, blocks = np.ones((1, 40_000, 8), np.float32), threading.Barrier(2), [0], []
+
+    def slow(scores: Any, b: int, h: int, q_idx: Any, k_idx: Any) -> Any:
+        if threading.current_thread() is not threading.main_thread():
+            blocks.append(scores.size)
+            if len(blocks) <= 2:
+                both.wait(100)
+            if q_idx.min() == 0:
+                raise BrokenError
+            n_running[0] += 1
+            time.sleep(0.1)
+            n_running[0] -= 1
+        return scores
+
+    with ThreadPoolExecutor(2) as pool:
+        with pytest.raises(BrokenError):
+            cqs.attention(x, x, x, workers=2, strategy="ring", engine=pool, score_mod=slow)
+        assert n_running == [0]
+    assert sum(blocks) < 40_000**2 / 10  # the other task was stopped

@@ -5,8 +5,8 @@ import re
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Executor, Future
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
@@ -150,15 +150,21 @@ class ExecutorEngine:
         return min(_n_workers(self.executor) or -(-self.in_flight // 2), self.in_flight)
 
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
-        """Run tasks and pass on their results in the plan's order. Events of a task are emitted when it is done."""
+        """Run tasks and pass on their results in the plan's order. Events of a task are emitted when it is done.
+
+        After an error, tasks that have not begun are cancelled. Those of a `ThreadPoolExecutor` read the caller's own
+        arrays, so they are also stopped, and waited for.
+        """
         pending: deque[Future[TaskResult]] = deque()
         emit = worker.emit
+        stop = threading.Event() if isinstance(self.executor, ThreadPoolExecutor) else None
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
         def pass_on() -> None:
             with _pickling():
-                result = pending.popleft().result()
+                result = pending[0].result()
+            pending.popleft()
             if emit is not None:
                 for event in result.events:
                     emit(event)
@@ -167,7 +173,7 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                run = partial(_run_on_own_threads, os.getpid(), sent.for_task(task))
+                run = partial(_run_on_own_threads, os.getpid(), stop, sent.for_task(task))
                 pending.append(self.executor.submit(run, task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
                 while len(pending) >= most:
@@ -175,22 +181,27 @@ class ExecutorEngine:
             while pending:
                 pass_on()
         finally:
-            for future in pending:
-                future.cancel()
+            running = [future for future in pending if not future.cancel()]
+            if stop is not None:
+                stop.set()
+                wait(running)
 
     def _most_in_flight(self, setting: Setting) -> int:
         in_flight = min(self.in_flight, setting.in_flight)
         return max(in_flight, 2 * _n_workers(self.executor)) if self._may_grow and setting.memory is None else in_flight
 
 
-def _run_on_own_threads(caller: int, worker: Worker, task: Task, threads: int) -> TaskResult:
+def _run_on_own_threads(
+    caller: int, stop: threading.Event | None, worker: Worker, task: Task, threads: int
+) -> TaskResult:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
     After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
     """
     if os.getpid() != caller:
         limit_torch(threads)
-    return worker.run(task, threads)
+    with nullcontext() if stop is None else stopped_by(stop):
+        return worker.run(task, threads)
 
 
 def _n_workers(executor: Executor) -> int:
