@@ -90,7 +90,8 @@ class ReadAhead:
         self._direct = Direct(source, emit)
         self._order = order
         self._limit = limit
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()  # held by `with`, see `cqs.engines.turns.Turns`
+        self._changed = threading.Condition(self._lock)
         self._ready: deque[tuple[int, Read, Loaded | BaseException]] = deque()
         self._held_bytes = 0
         self._is_waited_for = False
@@ -109,7 +110,7 @@ class ReadAhead:
             thread.start()
             yield self
         finally:
-            with self._changed:
+            with self._lock:
                 self._is_closed = True
                 self._changed.notify_all()
             if thread.ident is not None:  # else it could not be started
@@ -118,7 +119,7 @@ class ReadAhead:
 
     def take(self, read: Read, task: int) -> Loaded:
         """Wait for the next group and return it, or raise the error that occurred when reading it."""
-        with self._changed:
+        with self._lock:
             self._is_waited_for = True
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._ready or self._failure is not None)
@@ -134,13 +135,13 @@ class ReadAhead:
 
     def release(self, groups: Iterable[Loaded]) -> None:
         """Free the space of these groups, so that more can be read."""
-        with self._changed:
+        with self._lock:
             self._held_bytes -= sum(map(n_bytes_of, groups))
             self._changed.notify_all()
 
     def skip(self, task: int) -> None:
         """Drop what was read for a task, and read nothing more for it."""
-        with self._changed:
+        with self._lock:
             self._skipped.add(task)
             dropped = [x for owner, _, x in self._ready if owner == task and not isinstance(x, BaseException)]
             self._ready = deque(entry for entry in self._ready if entry[0] != task)
@@ -155,7 +156,7 @@ class ReadAhead:
                 elif self._is_closed:
                     return
         except BaseException as error:  # raised by `order` itself; passed on to `take`
-            with self._changed:
+            with self._lock:
                 self._failure = error
                 self._changed.notify_all()
 
@@ -166,7 +167,7 @@ class ReadAhead:
             is_needed = self._is_waited_for and not self._ready
             return self._is_closed or task in self._skipped or is_needed or self._held_bytes + size <= self._limit
 
-        with self._changed:
+        with self._lock:
             self._changed.wait_for(is_decided)
             if self._is_closed or task in self._skipped:
                 return False
@@ -179,7 +180,7 @@ class ReadAhead:
             groups: Loaded | BaseException = self._direct.take(read, task)
         except BaseException as error:
             groups = error
-        with self._changed:
+        with self._lock:
             if task in self._skipped or isinstance(groups, BaseException):
                 self._held_bytes -= size
             if task not in self._skipped:

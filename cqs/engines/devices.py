@@ -227,12 +227,13 @@ class _Share:
         self._indices: list[int | None] = []
         self._n_begun = 0
         self._is_closed = False
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()  # held by `with`, see `cqs.engines.turns.Turns`
+        self._changed = threading.Condition(self._lock)
 
     def tasks(self) -> Iterator[Task]:
         """Yield the tasks to compute. Requesting a task means that the one before it is done."""
         for n in itertools.count():
-            with self._changed:
+            with self._lock:
                 self._n_begun = n + 1
                 self._changed.notify_all()
                 index = self._nth(n)
@@ -243,7 +244,7 @@ class _Share:
     def reads(self) -> Iterator[PlannedRead]:
         """Yield the reads of all tasks. Block while the next task may not be drawn yet."""
         for n in itertools.count():
-            with self._changed:
+            with self._lock:
                 while not (self._is_closed or self._may_know(n)):
                     self._changed.wait()
                 index = None if self._is_closed else self._nth(n)
@@ -256,7 +257,7 @@ class _Share:
         for n in itertools.count():
             while not self._may_know(n):
                 yield None
-            with self._changed:
+            with self._lock:
                 index = self._nth(n)
             if index is None:
                 return
@@ -264,7 +265,7 @@ class _Share:
 
     def close(self) -> None:
         """End `reads`, and wake the thread that waits in it."""
-        with self._changed:
+        with self._lock:
             self._is_closed = True
             self._changed.notify_all()
 
