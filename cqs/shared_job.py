@@ -1,6 +1,6 @@
 """`cqs.work`: computes part of a call, for machines that only share a file system."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Executor
 from itertools import count
 from typing import Literal, Never
@@ -97,6 +97,7 @@ def work(
     if job is None:
         raise OptionError.of("job", "be a path", None, "as in `job='run.job'`, a directory")
     reported = reporting(progress, on_event)
+    tasks = list(tasks) if isinstance(tasks, Iterator) else tasks  # they are read again once the job is begun
     prepared = prepare_call(
         q, k, v, workers=workers, memory=memory, mask=mask, is_causal=is_causal, scale=scale, softcap=softcap,
         bias=bias, score_mod=None, sink_logits=None, backend=backend, devices=devices, kernel=kernel,

@@ -1,13 +1,17 @@
 """Jobs that several machines work on: what others have computed is loaded, and all need the same kernel."""
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+from job_cases import kept
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.errors import OutputError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory
 from cqs.trace import Recorder
@@ -52,3 +56,34 @@ def test_a_job_that_was_started_with_numba_wants_it(qkv: Arrays, job: Path, monk
             cqs.errors.OptionError, match="must be 'numba', as when the job was started, got no numba; inst"
         ):
             cqs.attention(*qkv, job=job, kernel=kernel)
+
+
+def test_tasks_may_come_from_a_generator(qkv: Arrays, job: Path) -> None:
+    assert cqs.work(*qkv, workers=7, job=job, tasks=(i for i in (1, 4))) == 5
+    assert kept(job) == [1, 4]
+
+
+def test_a_job_may_be_begun_while_another_run_looks_at_its_directory(
+    job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.mkdir()
+    listed = Path.iterdir
+
+    def begun_just_before(path: Path) -> Any:
+        (job / "job.json").touch()
+        return listed(path)
+
+    monkeypatch.setattr(Path, "iterdir", begun_just_before)
+    JobDirectory(job).check_place()
+
+
+def test_an_old_run_does_not_remove_the_results_of_a_new_job(qkv: Arrays, job: Path) -> None:
+    def start_over(done: int, _: int) -> None:
+        if done == 2:
+            shutil.rmtree(job)
+            cqs.work(*qkv, workers=7, job=job, scale=1.0)
+
+    cqs.work(*qkv, workers=7, job=job)
+    with pytest.raises(OutputError, match="belongs to another job now"):
+        cqs.attention(*qkv, job=job, progress=start_over)
+    assert kept(job) == list(range(7))

@@ -59,7 +59,8 @@ class JobDirectory:
         """Raise an `OptionError` if the path is taken by something else, or cannot be created or written to."""
         path, text = self.path, os.fspath(self.path)
         if path.exists():
-            if not path.is_dir() or not (self._manifest.exists() or all(map(_is_ours, path.iterdir()))):
+            # in this order, since another run may write the manifest in between
+            if not path.is_dir() or not (all(map(_is_ours, path.iterdir())) or self._manifest.exists()):
                 raise OptionError.of("job", "be new, or the directory of a job", text, "choose another name")
         elif not path.parent.is_dir():
             raise OptionError.of("job", "be in a directory that exists", text, f"make {path.parent} first")
@@ -144,10 +145,7 @@ class JobDirectory:
         OutputError
             If the result cannot be written, or the directory now belongs to another job.
         """
-        current = self.manifest()
-        if current is None or current.key != manifest.key:
-            rule = "it was removed, belongs to another job now, or is not visible from this machine"
-            raise OutputError(f"{self.path} cannot be written to: {rule}; run again where all workers see it")
+        self._check_owner(manifest)
         i = result.task.index
         return write_result(self._of(i), _owner(manifest, i), result)
 
@@ -159,7 +157,13 @@ class JobDirectory:
         """Verify the checksums of all results, remove damaged ones, and return the indices of their tasks.
 
         Results that cannot be read, for example because access is denied, may be good, and stay.
+
+        Raises
+        ------
+        OutputError
+            If the directory now belongs to another job. Nothing is removed then.
         """
+        self._check_owner(manifest)
         damaged = []
         for i in list(self._numbers()):
             with suppress(OSError):
@@ -175,6 +179,12 @@ class JobDirectory:
             got = f"{format_bytes(free)} are free"
             remedy = "free some, choose another place for `job`, or take fewer workers"
             raise OutputError(f"{self.path} needs {format_bytes(n_bytes)} for results, {got}; {remedy}")
+
+    def _check_owner(self, manifest: Manifest) -> None:
+        current = self.manifest()
+        if current is None or current.key != manifest.key:
+            rule = "it was removed, belongs to another job now, or is not visible from this machine"
+            raise OutputError(f"{self.path} cannot be written to: {rule}; run again where all workers see it")
 
     def _claim(self, unfinished: Path) -> None:
         """Give a file the manifest's name, unless there is a manifest. Of several runs, only the first succeeds."""
