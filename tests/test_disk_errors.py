@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 import zarr
+from job_cases import kept
 from systems import needs_proc, needs_unix
 
 import cqs
 from cqs.errors import CQSError, OutputError, SourceError
+from cqs.events import Event, ResultLoaded
 from cqs.sources import ArrayInput, NpyInput
 
 X = np.random.default_rng(0).standard_normal((2, 400, 8)).astype(np.float32)
@@ -203,3 +206,68 @@ def test_files_are_closed_however_a_call_ends(files: list[Path]) -> None:
     cqs.attention(*files)
     assert n_open() == 0
     NpyInput(files[0]).close()
+
+
+@pytest.mark.parametrize("name", ["out.npy", "out.zarr"])
+def test_an_interrupt_while_the_output_is_created_leaves_nothing(
+    files: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    def interrupted(*args: Any, **options: Any) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(np.lib.format, "write_array_header_2_0", interrupted)
+        patch.setattr(zarr, "create_array", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            cqs.attention(*files, out=tmp_path / name)
+    assert not left(tmp_path)
+    cqs.attention(*files, out=tmp_path / name)
+
+
+@needs_unix
+def test_a_forked_child_keeps_a_file_with_the_number_of_an_earlier_output(tmp_path: Path) -> None:
+    script = """
+import os, pathlib
+from cqs.sources.files import hold
+number = hold(pathlib.Path("out.npy"))
+os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT), number)
+os.wait() if os.fork() else os.write(number, b"kept")
+"""
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=100)
+    assert (tmp_path / "log").read_text() == "kept"
+
+
+def test_a_group_that_takes_the_name_of_the_output_is_kept(files: list[Path], tmp_path: Path) -> None:
+    def take_name(done: int, _: int) -> None:
+        if done == 1:
+            zarr.open_group(tmp_path / "out.zarr").create_array("precious", data=np.arange(9))
+
+    with pytest.raises(OutputError, match=r"has taken this name; the complete output is .*out\.zarr\.unfinished"):
+        cqs.attention(*files, workers=7, out=tmp_path / "out.zarr", progress=take_name)
+    assert list(zarr.open_group(tmp_path / "out.zarr")) == ["precious"]
+    assert np.allclose(zarr.open_array(tmp_path / "out.zarr.unfinished")[...], cqs.attention(X, X, X), atol=1e-5)
+
+
+def test_a_zarr_input_that_changes_while_saved_results_are_merged_is_noticed(files: list[Path], tmp_path: Path) -> None:
+    inputs, job = [*files[:2], tmp_path / "warm.zarr"], tmp_path / "job"
+
+    def change(event: Event) -> None:
+        if isinstance(event, ResultLoaded) and event.task == 1:
+            time.sleep(0.02)  # the clock of files is coarse
+            zarr.open_array(inputs[2])[...] = 2 * X
+
+    cqs.work(*inputs, workers=7, job=job, tasks=range(4))
+    with pytest.raises(SourceError, match="changed while it was read"):
+        cqs.attention(*inputs, job=job, on_event=change)
+    assert kept(job) == [0, 1, 2, 3]
+
+
+def test_a_zarr_input_that_is_replaced_by_an_older_array_is_noticed(files: list[Path], tmp_path: Path) -> None:
+    time.sleep(0.02)
+    zarr.create_array(tmp_path / "v.zarr", data=2 * X)
+    values = cqs.sources.open_input("v", tmp_path / "v.zarr")
+    values.read(None, 0, 10)
+    (tmp_path / "v.zarr").rename(tmp_path / "backup.zarr")
+    (tmp_path / "warm.zarr").rename(tmp_path / "v.zarr")
+    with pytest.raises(SourceError, match=r"changed while it was read: .*v\.zarr was replaced"):
+        values.read(None, 10, 20)

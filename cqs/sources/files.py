@@ -42,7 +42,7 @@ _IS_WINDOWS = os.name == "nt"
 _PLAINLY = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _MOVING = threading.Lock()  # protects the position of files where there is no `preadv` or `pwrite`
 _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as virus scanners, to close them
-_HELD: set[int] = set()  # descriptors of unfinished outputs that this process writes, except on Windows
+_HELD: dict[int, os.stat_result] = {}  # descriptors of unfinished outputs that this process writes, except on Windows
 _LOCKS: dict[Path, int] = {}  # on Windows, the descriptor of the lock for each output that this process writes
 
 _NO_SPACE = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
@@ -175,7 +175,7 @@ def try_hold(target: Path, is_directory: bool = False) -> int | None:
             return None
         is_here = _is_at(path, descriptor)
         if is_here and is_new:
-            _HELD.add(descriptor)
+            _HELD[descriptor] = os.fstat(descriptor)
             return descriptor
         try:
             if is_here:  # left by a killed run; or by a backup, as a hard link; or in use, where there are no locks
@@ -226,8 +226,10 @@ def _let_go() -> None:
     """Give up the locks that a forked child inherits. It would keep them if its parent were killed."""
     if _HELD:
         null_device = os.open(os.devnull, os.O_RDWR)
-        for descriptor in _HELD:
-            os.dup2(null_device, descriptor, inheritable=False)
+        for descriptor, status in _HELD.items():
+            with suppress(OSError):  # after Ctrl-C, the file may have been closed, and its number given to another
+                if os.path.samestat(os.fstat(descriptor), status):
+                    os.dup2(null_device, descriptor, inheritable=False)
         os.close(null_device)
         _HELD.clear()
 
@@ -238,7 +240,7 @@ if hasattr(os, "register_at_fork"):
 
 def release(descriptor: int, target: Path) -> None:
     """Release the lock of an unfinished directory."""
-    _HELD.discard(descriptor)
+    _HELD.pop(descriptor, None)
     os.close(descriptor)
     _unlock(target)
 
@@ -271,7 +273,7 @@ def discard(file: Any, target: Path) -> None:
 @contextmanager
 def _closed(file: Any, target: Path) -> Iterator[None]:
     """Close a file after the block, so that no other run can take it over earlier; on Windows, before the block."""
-    _HELD.discard(file.fileno())
+    _HELD.pop(file.fileno(), None)
     if _IS_WINDOWS:
         file.close()
     try:

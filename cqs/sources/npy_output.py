@@ -62,8 +62,11 @@ class NpyOutput:
             offset = file.tell()
             _claim(file, offset, prod(shape) * dtype.itemsize)
         except OSError as error:
-            cls(target, shape, dtype, file, 0).abandon()
+            discard(file, target)
             raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
+        except BaseException:  # such as Ctrl-C, since reserving space may take long
+            discard(file, target)
+            raise
         return cls(target, shape, dtype, file, offset)
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:

@@ -22,7 +22,7 @@ from cqs.sources.output import Output
 from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of
-from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, is_array, output_chunks
+from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, may_replace, output_chunks
 from cqs.sources.zarrs import ZarrInput, is_zarr_path
 from cqs.types import Array
 
@@ -186,7 +186,7 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
         raise OptionError.of("out", "end in .npy or .zarr", os.fspath(path), remedy)
     target = output_path("out", path, tuple(kinds))
     kind = kinds[target.suffix]
-    if kind is ZarrFileOutput and target.exists() and not is_array(target):
+    if kind is ZarrFileOutput and not may_replace(target):
         rule = "be new, or a Zarr array, which it then replaces"
         raise OptionError.of("out", rule, os.fspath(path), "write to another directory")
     for written in (target, unfinished_of(target)):

@@ -20,7 +20,7 @@ from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, directory_of, import_zarr, layout_of, read_again
 from cqs.types import HeadIndex
 
-__all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "is_array", "output_chunks"]
+__all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "may_replace", "output_chunks"]
 
 CHUNK_BYTES = 1 << 20  # bytes per chunk of new arrays
 _LEAST_CHUNK_BYTES = 1 << 18  # up to which short heads share a chunk, since each chunk is a file
@@ -42,12 +42,12 @@ def file_write_bytes(shape: tuple[int, ...], itemsize: int) -> int:
     return PLAIN_WRITE * prod(output_chunks(shape, itemsize)) * itemsize + A_CHUNK + A_FILE
 
 
-def is_array(path: Path) -> bool:
-    """Whether a directory is a Zarr array."""
+def may_replace(path: Path) -> bool:
+    """Whether a new array may get this name: nothing has it, or a Zarr array."""
     try:
         return bool(json.loads((path / "zarr.json").read_bytes())["node_type"] == "array")
     except (OSError, ValueError, KeyError, TypeError):
-        return (path / ".zarray").is_file()
+        return not path.exists() or (path / ".zarray").is_file()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -187,9 +187,11 @@ class ZarrFileOutput(ZarrOutput):
                 config={"write_empty_chunks": True},  # otherwise each chunk is compared with the fill value
                 attributes={"cqs": {"complete": False}},
             )
-        except Exception as error:
+        except BaseException as error:
             shutil.rmtree(unfinished, ignore_errors=True)
             release(lock, target)
+            if not isinstance(error, Exception):
+                raise
             raise _failed(str(target), error) from error
         return cls(array, layout_of(array), target, [lock])
 
@@ -199,18 +201,24 @@ class ZarrFileOutput(ZarrOutput):
         Raises
         ------
         OutputError
-            If that fails. The new array is then removed, and an array that existed before is kept.
+            If that fails. The new array is then removed, and an array that existed before is kept. If something else
+            has taken the name meanwhile, both are kept.
         """
         try:
             unfinished = unfinished_of(self.path)
             _sync(unfinished)
             self._mark(True)
             _sync(unfinished, ["zarr.json"])
-            _replace(unfinished, self.path)
+            is_free = may_replace(self.path)
+            if is_free:
+                _replace(unfinished, self.path)
         except OSError as error:
             self.abandon()
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
         release(self._lock.pop(), self.path)
+        if not is_free:
+            reason, remedy = "something else has taken this name", f"the complete output is {unfinished}"
+            raise OutputError(f"{self.path} cannot be written: {reason}; {remedy}, and may be renamed")
         return import_zarr().open_array(self.path, mode="r")
 
     def abandon(self) -> None:

@@ -13,12 +13,13 @@ from itertools import product
 from math import prod
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import BackendError, SourceError
+from cqs.sources.files import Stamp, changed_error
 from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
@@ -147,13 +148,14 @@ class ZarrInput(OnDisk):
     Notes
     -----
     Changes are detected if the array is in a local directory: no file that is read may be newer than the newest file
-    was at the first read. A chunk without a file holds the fill value.
+    was at the first read or fingerprint, nor may the directory be replaced. A chunk without a file holds the fill
+    value.
     """
 
     array: Any
     name: str
     layout: Layout
-    _newest: list[int] = field(default_factory=list)
+    _first: list["_State"] = field(default_factory=list)
 
     is_staged: bool = field(default=True, init=False)
 
@@ -247,6 +249,7 @@ class ZarrInput(OnDisk):
         directory = directory_of(self.array)
         if directory is None:
             return None
+        self._since()  # a job may not read for a long time, if the fingerprint is the one that it knows
         hasher = hashlib.sha256()
         for folder, inner, names in os.walk(directory, followlinks=True):
             inner.sort()  # the order in which they are walked
@@ -262,32 +265,49 @@ class ZarrInput(OnDisk):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
-        return type(self), (_to_send(self.array, self.name), self.name, self.layout, self._newest)
+        return type(self), (_to_send(self.array, self.name), self.name, self.layout, self._first)
 
     def _since(self) -> None:
         directory = directory_of(self.array)
-        if not self._newest and directory is not None:
-            self._newest.append(max(_mtimes(directory), default=0))
+        if not self._first and directory is not None:
+            self._first.append(_State(max(_mtimes(directory), default=0), _stamp(directory)))
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
         directory = directory_of(self.array)
         if directory is None:
             return
+        now, (newest, first) = _stamp(directory), self._first[0]
+        if now is None:
+            reason = f"there is no {directory} on {platform.node()}"
+            raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
+        # setting attributes changes the time, and some file systems do not keep the numbers of inodes
+        if first is not None and now.inode != first.inode and now.mtime_ns != first.mtime_ns:
+            raise changed_error(f"`{self.name}`", f"{directory} was replaced")
         numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
         for place in product(*numbers):
             file = directory / self.array.metadata.encode_chunk_key(place)
             folder = file.parent
             while not folder.exists() and folder != directory:  # chunks that hold only the fill value have no file
                 folder = folder.parent
-            if not directory.exists():
-                reason = f"there is no {directory} on {platform.node()}"
-                raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
             changed = _mtime(file)
             if not changed or folder != directory:  # where version 2 has files next to the attributes, these may be set
                 changed = max(changed, _mtime(folder))
-            if changed > self._newest[0]:
-                change = f"{file} was written to or removed"
-                raise SourceError(f"`{self.name}` changed while it was read: {change}; run again when it is complete")
+            if changed > newest:
+                raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
+
+
+class _State(NamedTuple):
+    """The latest time at which a file of an array was changed, and the stamp of its directory if it exists."""
+
+    newest_ns: int
+    directory: Stamp | None
+
+
+def _stamp(directory: Path) -> Stamp | None:
+    try:
+        return Stamp.of(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
 
 
 def _to_send(array: Any, name: str) -> Any:
