@@ -133,24 +133,23 @@ def test_where_a_round_cannot_be_made_one_thread_is_told() -> None:
     assert rounds.after(first) is None
 
 
-@pytest.mark.parametrize(("dtype", "T", "mask"), [("float32", 301, SlidingWindow(200)), ("float64", 5, None)])
+@pytest.mark.parametrize(
+    ("dtype", "T", "mask", "most"), [("float32", 61, SlidingWindow(100, 0, 200), 300), ("float64", 5, None, 1e30)]
+)
 def test_what_a_buffer_held_before_changes_no_bit(
-    dtype: str, T: int, mask: Any, monkeypatch: pytest.MonkeyPatch
+    dtype: str, T: int, mask: Any, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, buffer = np.random.default_rng(0), Workspace.buffer
-    q, k, v = (rng.standard_normal((16, n, 64), dtype) for n in (T, 1000, 1000))
-    v[..., 1:] *= np.finfo(dtype).tiny  # sums that a needless rescaling would round to 0
+    q, k, v = (rng.standard_normal((16, 1, n, 64), dtype) for n in (T, 1000, 1000))
+    v[..., 1:] *= np.finfo(dtype).tiny  # sums that are rounded to 0 if a lane without a query has them rescaled
 
     def attended(most: float) -> np.ndarray:
         def filled(*args: Any) -> Any:
             array = buffer(*args)
-            array[...] = rng.uniform(0, most, array.shape)
+            array[...] = rng.uniform(0, most, array.shape) if mask is not None else most
             return array
 
         monkeypatch.setattr(Workspace, "buffer", filled)
-        heads = (
-            cqs.attention(*(x[None] for x in head), mask=mask, kernel="numba") for head in zip(q, k, v, strict=True)
-        )
-        return np.stack(list(heads))
+        return np.stack([cqs.attention(*head, mask=mask, kernel="numba") for head in zip(q, k, v, strict=True)])
 
-    np.testing.assert_array_equal(attended(0), attended(300))
+    np.testing.assert_array_equal(attended(0), attended(most))
