@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from budgets import MIB, Call, calls, filling_calls, holds_what_it_says, measured
+from budgets import MIB, Call, calls, filling_calls, holds_what_it_says, least_named, measured
 from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
 from systems import IS_WINDOWS  # which cannot remove the file of a memory map
@@ -16,7 +16,7 @@ from systems import IS_WINDOWS  # which cannot remove the file of a memory map
 import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError, OptionError
-from cqs.masks import Causal, Documents, Mask, SlidingWindow
+from cqs.masks import Causal, Documents, Mask, PrefixLM, Sinks, SlidingWindow
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan, Setting, budget, traffic
 from cqs.schedule.sizes import bounded_sizes, counted_sizes
@@ -298,3 +298,57 @@ def test_all_workers_of_an_executor_have_tasks_however_large_the_budget(tmp_path
     with ThreadPoolExecutor(8) as pool:
         found = [len(cqs.plan(*[path] * 3, memory=memory, engine=pool)) for memory in ("100 MiB", "1 GiB", "4 GiB")]
     assert min(found) >= 8
+
+
+@pytest.mark.parametrize("tokens", range(5_000_000, 5_400_000, 100_000))
+def test_a_least_budget_of_gigabytes_is_rounded_up(tokens: int) -> None:
+    shapes = [(1, tokens, 64)] * 3
+    with pytest.raises(BudgetError, match=r"at least [\d.]+ GiB") as refused:
+        cqs.plan(*shapes, memory="1 MiB")
+    assert parse_bytes("memory", least_named(refused.value)) >= refused.value.least_bytes
+
+
+def test_a_budget_may_be_terabytes() -> None:
+    assert (parse_bytes("memory", "2 TB"), parse_bytes("memory", "1.5 TiB")) == (2 * 10**12, 3 << 39)
+
+
+def test_a_budget_with_more_digits_than_a_float_holds_is_refused() -> None:
+    with pytest.raises(OptionError, match="`memory` must be a number of bytes"):
+        cqs.plan(*[(1, 10, 4)] * 3, memory="9" * 400)
+
+
+def test_a_job_gets_more_tasks_than_usual_if_its_budget_needs_them(job: Path) -> None:
+    plan = cqs.plan(*[(1, 2_000_000, 64)] * 3, job=job, out=job.with_name("out.npy"), memory="8 MiB")
+    assert plan.workers > 31
+    assert plan.projected_bytes <= 8 * MIB
+
+
+@pytest.mark.parametrize("T", [7 * 128, 7 * 128 + 1])
+def test_queries_of_small_strips_that_are_joined_are_counted(T: int, tmp_path: Path) -> None:
+    options = {"workers": 7, "kernel": "numpy", "engine": LocalEngine(1)}
+    shapes = (32, T, 256), (1, T, 256), (1, T, 8)
+    with pytest.raises(BudgetError) as refused:
+        measured(Call(shapes, "float32", False, "given", options | {"memory": 1}), tmp_path)
+    options["memory"] = refused.value.least_bytes
+    plan, peak = measured(Call(shapes, "float32", False, "given", options), tmp_path)
+    assert peak <= plan.projected_bytes <= options["memory"]
+
+
+def test_objects_of_balanced_tasks_are_bounded_without_creating_them() -> None:
+    plan = cqs.plan(*[(1, 1166, 8)] * 3, mask=PrefixLM(1015), workers=4)
+    bounds = bounded_sizes(plan.problem, "cqs", 4, len(plan.base), plan.grain, plan.setting)
+    assert counted_sizes(plan.tasks(), plan.grain).object_bytes <= bounds.object_bytes
+
+
+def test_keys_that_a_mask_leaves_may_be_streamed_in_larger_parts_than_all_keys() -> None:
+    """130 keys are read in parts of 65, but the 128 that are seen in one part."""
+    problem = cqs.plan((1, 9, 8), (1, 130, 8), (1, 130, 8), mask=Sinks(128)).problem
+    plan = Plan(problem, "tiles", 1, None, Grain(row_groups=1, rows=128, keys=128))
+    bounds = bounded_sizes(problem, "tiles", 1, 0, plan.grain, plan.setting)
+    assert counted_sizes(plan.tasks(), plan.grain).call_keys <= bounds.call_keys
+
+
+def test_an_output_is_not_suggested_if_there_is_one() -> None:
+    x = np.zeros((4, 4000, 64), np.float32)
+    with pytest.raises(BudgetError, match=r"; raise it$"):
+        cqs.plan(x, x, x, memory="1 MiB", out=np.empty_like(x))

@@ -135,8 +135,8 @@ def bounded_sizes(
 
 
 def _bundle_rows(p: AttentionProblem, n: int, n_held: int, grain: Grain, setting: Setting) -> tuple[int, bool]:
-    """Return the most rows of a bundle of strips with at most n rows each, and whether a bundle may have two strips."""
+    """Return the most rows of a bundle of strips with n or n - 1 rows each, and whether a bundle may have two."""
     most_rows = bundled_rows(p, grain, setting)
     if most_rows is None:
-        return (n, False) if n > SMALL_ROWS else (min(MOST_BUNDLED_ROWS, n_held), True)
+        return (n, False) if n - 1 > SMALL_ROWS else (min(MOST_BUNDLED_ROWS, n_held), True)
     return (n, False) if 2 * (n - 1) > most_rows else (max(min(most_rows, n_held), n), True)
