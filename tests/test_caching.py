@@ -1,14 +1,18 @@
 """Caches: lazy properties, which never wait for another thread, and a bounded cache of lists."""
 
+import gc
 import threading
+import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import pytest
 
 import cqs
 from cqs.caching import BoundedCache, lazy_property
-from cqs.masks import Mask
+from cqs.masks import Mask, Predicate, Ranges
 
 
 @dataclass(frozen=True)
@@ -95,3 +99,15 @@ def test_plans_are_not_kept_for_a_mask_of_a_users_class() -> None:
     for first.n in (10, 50):
         out = cqs.attention(x, x, x, mask=~first, workers=7)
         np.testing.assert_allclose(out, cqs.attention(x, x[:, first.n :], x[:, first.n :]), atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "make", [lambda x: Ranges(0, x), lambda x: Predicate(lambda b, h, q, k: k < x[q])], ids=["ranges", "function"]
+)
+def test_plans_are_not_kept_for_a_mask_that_holds_arrays(make: Callable[[np.ndarray], Mask]) -> None:
+    stops = np.arange(70)
+    held = cqs.plan(*[(1, 70, 4)] * 3, mask=make(stops)).problem.mask.arrays or [stops]
+    references = list(map(weakref.ref, held))
+    del stops, held
+    gc.collect()
+    assert all(reference() is None for reference in references)

@@ -9,16 +9,18 @@ from typing import Any
 import numpy as np
 import pytest
 import zarr
+from budgets import MIB, least_named
 from job_cases import Arrays, files, kept, saved
 
 import cqs
-from cqs.engines import Accept
-from cqs.errors import OptionError
+from cqs.engines import Accept, LocalEngine
+from cqs.errors import BudgetError, OptionError
 from cqs.jobs import JobDirectory, Manifest
 from cqs.masks import Causal, Dense, Documents, SlidingWindow
 from cqs.schedule import Plan
 from cqs.scores import ALiBi
 from cqs.sources import NpyInput
+from cqs.units import parse_bytes
 from cqs.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -342,3 +344,14 @@ def test_axes_that_were_broadcast_by_the_caller_are_told_apart(qkv: Arrays, job:
     cqs.work(*qkv, workers=7, bias=np.broadcast_to(shift, (300, 300)), job=job, tasks=[0])
     with pytest.raises(OptionError, match="with `bias`"):
         cqs.attention(*qkv, bias=np.broadcast_to(shift[:, None], (300, 300)), job=job)
+
+
+def test_the_budget_that_is_named_for_the_tasks_of_a_job_is_the_least(job: Path) -> None:
+    x, engine = np.zeros((4, 3000, 32), np.float32), LocalEngine(4)
+    cqs.work(x, x, x, workers=7, job=job, tasks=[])
+    with pytest.raises(BudgetError, match="for tasks of this size") as refused:
+        cqs.plan(x, x, x, job=job, engine=engine, memory="1 MiB")
+    least = parse_bytes("memory", least_named(refused.value))
+    assert cqs.plan(x, x, x, job=job, engine=engine, memory=least).projected_bytes <= least
+    with pytest.raises(BudgetError):
+        cqs.plan(x, x, x, job=job, engine=engine, memory=least - MIB // 10 - 1)

@@ -11,6 +11,7 @@ from allocations import traced
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.schedule import Grain, Plan
 
 MIB = 1 << 20
 
@@ -125,3 +126,9 @@ def test_nothing_is_held_after_a_call(what: str) -> None:
         call(workers=7, engine=LocalEngine(2))
         after = tracemalloc.get_traced_memory()[0]
     assert after - before < 100_000
+
+
+def test_all_batch_entries_of_a_task_are_projected() -> None:
+    plan = cqs.plan(*[(64, 2, 200, 64)] * 3, workers=1)
+    of_entries = Plan(plan.problem, "tiles", 1, None, Grain(kv_heads=2, entries=16), plan.setting)
+    assert of_entries.footprint.results >= of_entries.partial_bytes(of_entries.task(0))

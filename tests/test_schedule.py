@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import cqs
 from cqs.errors import OptionError
-from cqs.masks import Causal, NoMask
+from cqs.masks import Causal, Documents, KeyLengths, NoMask, Ranges
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet, difference_cover
 from cqs.schedule import Bundle, Group, Plan, Scheduler, Setting, Task, Tile, default_workers
@@ -290,3 +291,37 @@ def test_more_workers_than_tokens_leave_some_tasks_empty() -> None:
     plan = Scheduler(workers=31).plan(problem_of(5, 5))
     assert sum(plan.loads()) == 25
     assert any(task == Task(task.index, ()) for task in plan.tasks())
+
+
+@pytest.mark.parametrize("tokens", [40, 2000])
+def test_traffic_that_is_called_counted_is_exact(tokens: int) -> None:
+    plan = cqs.plan(*[(1, tokens, 4)] * 3, workers=600, strategy="tree")
+    assert plan.is_counted == (plan.traffic.read == sum(read.n_bytes for read in plan.reads()))
+
+
+def test_tiles_with_more_pairs_than_int64_counts_are_planned() -> None:
+    plan = cqs.plan(*[(1, 10**11, 8)] * 3, mask=Documents([25 * 10**9] * 4), workers=7)
+    assert sum(plan.loads()) == 4 * (25 * 10**9) ** 2
+
+
+def test_no_key_is_lost_if_a_tile_is_seen_in_very_many_parts() -> None:
+    mask = Ranges(np.arange(200) * 100, np.arange(200) * 100 + 3)
+    plan = cqs.plan((1, 200, 4), (1, 20_000, 4), (1, 20_000, 4), mask=mask, workers=1)
+    assert plan.loads() == [600]
+
+
+def test_padding_with_more_pairs_than_int64_counts() -> None:
+    problem = cqs.plan(*[(32, 1, 10**9, 8)] * 3, mask=KeyLengths([10**9 - 1] * 32), workers=1).problem
+    assert problem.n_pairs == 32 * 10**9 * (10**9 - 1)
+
+
+def test_a_quorum_plan_cannot_be_given_more_keys_than_queries() -> None:
+    plan = cqs.plan(*[(1, 70, 4)] * 3, workers=7, strategy="cqs")
+    with pytest.raises(OptionError, match="not be 'cqs' when q and k differ in tokens, got 70 and 100"):
+        replace(plan, problem=replace(plan.problem, n_keys=100))
+
+
+def test_another_mask_with_the_name_of_ours_is_not_written_as_ours() -> None:
+    namesake = type("Causal", (Causal,), {})()
+    with pytest.raises(OptionError, match="to be written as JSON"):
+        cqs.plan(*[(1, 70, 4)] * 3, mask=namesake).to_json()

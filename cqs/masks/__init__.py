@@ -45,7 +45,7 @@ _KINDS: dict[str, type[Mask]] = {
 
 def is_json(mask: Mask) -> bool:
     """Return whether `Mask.to_dict` gives plain JSON values, which `mask_from_dict` reads. Arrays are not."""
-    if type(mask).__name__ not in _KINDS:
+    if type(mask) not in _KINDS.values():
         return False
     parts = [getattr(mask, field.name) for field in fields(mask)]  # type: ignore[arg-type]  # each kind is a dataclass
     return all(is_json(part) for part in parts if isinstance(part, Mask))

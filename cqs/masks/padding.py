@@ -108,7 +108,8 @@ class KeyLengths(Mask):
             np.clip(ends, part.start, part.stop) - part.start
             for ends, part in zip(self._seen, (rows, cols), strict=True)
         )
-        return int(n_queries @ n_keys)
+        may_overflow = len(n_queries) * len(rows) * len(cols) >= 2**63
+        return int((n_queries.astype(object) if may_overflow else n_queries) @ n_keys)
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the keys up to the longest length of the entries that have any of the queries."""

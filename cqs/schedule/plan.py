@@ -73,6 +73,9 @@ class Plan(Projection):
             got = f"{self.strategy!r} with base {self.base}"
             raise OptionError.of("strategy", rule, got, "let `Scheduler` make the plan")
         if self.base is not None:
+            T, S, remedy = self.problem.n_queries, self.problem.n_keys, "let `Scheduler` make the plan"
+            if T != S:
+                raise OptionError.of("strategy", "not be 'cqs' when q and k differ in tokens", f"{T} and {S}", remedy)
             object.__setattr__(self, "base", DifferenceCover.of(self.workers, self.base).base)
 
     def __reduce__(self) -> tuple[Any, ...]:  # leaves out cached values
