@@ -201,3 +201,26 @@ def test_another_process_sees_that_a_file_has_changed(tmp_path: Path) -> None:
         file["x"][...] = 1
     with pytest.raises(SourceError, match="`v` changed while it was read"):
         pickle.loads(sent).read(None, 0, 9)
+
+
+@pytest.mark.parametrize("layout", ["contiguous", "chunked"])
+def test_processes_read_what_was_written_between_two_calls(
+    processes: ProcessPoolExecutor, tmp_path: Path, layout: str
+) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file.create_dataset("x", X.shape, X.dtype, **LAYOUTS[layout])
+    for values in (2 * X, X):
+        with h5py.File(tmp_path / "x.h5", "r+") as file:
+            file["x"][...] = values
+        with h5py.File(tmp_path / "x.h5", "r") as file:
+            found = cqs.attention(X, X, file["x"], workers=7, is_causal=True, engine=processes)
+    np.testing.assert_array_equal(found, EXPECTED)
+
+
+def test_processes_do_not_read_a_file_whose_writes_they_may_miss(
+    processes: ProcessPoolExecutor, tmp_path: Path
+) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["x"] = X
+    with h5py.File(tmp_path / "x.h5", "r+") as file, pytest.raises(SourceError, match=r"open for writing; .*mode 'r'"):
+        cqs.attention(X, X, file["x"], workers=7, engine=processes)

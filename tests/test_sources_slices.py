@@ -46,3 +46,28 @@ def test_the_output_may_not_be_a_view_of_what_is_read() -> None:
     with pytest.raises(OptionError, match="`out` must not share memory with `q`"):
         cqs.attention(Sliced(x), X, X, out=x)
     assert np.array_equal(x, X)
+
+
+class Written(Sliced):
+    """An array that is also written by slices."""
+
+    def __setitem__(self, index: Any, rows: np.ndarray) -> None:
+        self._array[index] = rows
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_an_output_that_wraps_an_input_is_refused(is_wrapped: bool) -> None:
+    v = X.copy()
+    with pytest.raises(OptionError, match="`out` must not share memory with `v`"):
+        cqs.attention(X, X, Sliced(v) if is_wrapped else v, out=Written(v))
+    assert np.array_equal(v, X)
+
+
+def test_an_output_need_not_be_readable() -> None:
+    out = np.empty_like(X)
+    cqs.attention(X, X, X, out=Written(out, change=lambda _: 1 / 0))
+    np.testing.assert_allclose(out, cqs.attention(X, X, X), atol=1e-6)
+
+
+def test_there_may_be_no_keys_to_slice() -> None:
+    assert not cqs.attention(X, Sliced(X[:, :0]), Sliced(X[:, :0]), out=np.ones_like(X)).any()

@@ -156,13 +156,14 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         if not is_sliceable(out) or isinstance(out, np.ndarray):
             raise
         slice_output = SliceOutput(out)
-        return _written(slice_output, problem, source, slice_output.begin)
-    inputs = _by_name(source)
-    check_out(out, problem, **{name: x.array for name, x in inputs.items() if isinstance(x, ArrayInput)})
-    views = {name: x.first for name, x in inputs.items() if isinstance(x, SliceInput)}
-    refuse_overlap(out, **{name: first for name, first in views.items() if first is not None})
+        target = _written(slice_output, problem, source, slice_output.begin)
+        if (first := slice_output.first) is not None:  # it may wrap an array, as xarray does
+            refuse_overlap(first, **_arrays(source), **_first_tokens(source))
+        return target
+    check_out(out, problem, **_arrays(source))
+    refuse_overlap(out, **_first_tokens(source))
     namespace_of(q=like, out=out)
-    refuse_shared(out, inputs)
+    refuse_shared(out, _by_name(source))
     return Target("given", dtype_name(out), lambda: ArrayOutput(out))
 
 
@@ -201,6 +202,16 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
 
 def _by_name(source: InputSource) -> dict[str, Input]:
     return {"q": source.q, "k": source.k, "v": source.v}
+
+
+def _arrays(source: InputSource) -> dict[str, Array]:
+    return {name: x.array for name, x in _by_name(source).items() if isinstance(x, ArrayInput)}
+
+
+def _first_tokens(source: InputSource) -> dict[str, Array]:
+    """Return the first tokens of inputs that may wrap an array in memory."""
+    views = {name: x.first for name, x in _by_name(source).items() if isinstance(x, SliceInput)}
+    return {name: first for name, first in views.items() if first is not None}
 
 
 def _file_dtype(problem: AttentionProblem) -> str:

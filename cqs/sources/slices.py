@@ -2,8 +2,8 @@
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
 from math import prod
 from typing import Any, Self
 
@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_dask_array
 
+from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp
@@ -77,8 +78,8 @@ class SliceInput(OnDisk):
 
     Notes
     -----
-    An h5py dataset is pickled as the path of its file and its name, and opened again where it is read. If the file
-    is open read-only, every read checks that it has not changed.
+    An h5py dataset is pickled as the path of its file and its name, and opened again where it is read. For that,
+    the file must be open read-only. If it is, every read checks that it has not changed.
     """
 
     array: Any
@@ -124,7 +125,7 @@ class SliceInput(OnDisk):
     @property
     def first(self) -> npt.NDArray[Any] | None:
         """The first token of all heads, which may be a view of memory. None if that would read a file or compute it."""
-        return None if file_of(self.array) is not None or is_dask_array(self.array) else self.read(None, 0, 1)
+        return self.read(None, 0, min(self.shape[-2], 1)) if _may_be_in_memory(self.array) else None
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads.
@@ -183,12 +184,18 @@ class SliceInput(OnDisk):
         if place is None:
             return type(self), (self.array, self.name)
         path, dataset = place
+        if self.array.file.mode != "r":  # what was written may not be in the file yet
+            raise _unreadable(self.name, f"{path} is open for writing")
         return _Elsewhere, (os.path.abspath(path), dataset, self.name, self._stamp, tuple(self.shape), self.dtype)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Elsewhere:
-    """A dataset that was sent to this process. It is opened by `read`, since an error while unpickling would end it."""
+    """A dataset that was sent to this process. It is opened by `read`, since an error while unpickling would end it.
+
+    It is open no longer than this object lives. HDF5 shares its caches among all who have a file open, so a later call
+    would get the old numbers of a file that has changed.
+    """
 
     path: str
     dataset: str
@@ -201,10 +208,32 @@ class _Elsewhere:
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads. See `SliceInput.read`."""
-        return _reopened(self.path, self.dataset, self.name, self.stamp).read(lead, start, stop)
+        return self._opened.read(lead, start, stop)
 
     def close(self) -> None:
-        """Do nothing: the file stays open for the next task."""
+        """Close the file, unless it is being read."""
+        self.__dict__.pop("_opened", None)
+
+    @lazy_property
+    def _opened(self) -> SliceInput:
+        import h5py
+
+        try:
+            try:
+                file = h5py.File(self.path, "r", locking=False)  # a lock could outlast the call
+            except OSError:  # a forked process has the file open already, with a lock
+                file = h5py.File(self.path, "r")
+            array = file[self.dataset]
+        except (OSError, KeyError) as error:
+            raise _unreadable(self.name, str(error)) from error
+        current = Stamp.of(self.path)
+        if self.stamp is not None and current != self.stamp:
+            raise _changed(self.name, self.path, self.stamp.difference(current))
+        return SliceInput(array, self.name, current)
+
+
+def _may_be_in_memory(array: Any) -> bool:
+    return file_of(array) is None and not is_dask_array(array)
 
 
 def _stamp_of(array: Any) -> Stamp | None:
@@ -224,24 +253,9 @@ def _changed(name: str, path: str, change: str) -> SourceError:
     return SourceError(f"`{name}` changed while it was read: {path}: {change}; run again when it is complete")
 
 
-@lru_cache(maxsize=8)  # a process opens the file once, not for each task
-def _reopened(path: str, dataset: str, name: str, stamp: Stamp | None) -> SliceInput:
-    """Open a dataset in another process."""
-    import h5py
-
-    try:
-        try:
-            file = h5py.File(path, "r", locking=False)  # a lock would last as long as this process
-        except OSError:  # a forked process has the file open already, with a lock
-            file = h5py.File(path, "r")
-        array = file[dataset]
-    except (OSError, KeyError) as error:
-        remedy = "open a file on a disk that all processes see, with mode 'r'"
-        raise SourceError(f"`{name}` cannot be read in another process: {error}; {remedy}") from error
-    current = Stamp.of(path)
-    if stamp is not None and current != stamp:
-        raise _changed(name, path, stamp.difference(current))
-    return SliceInput(array, name, current)
+def _unreadable(name: str, reason: str) -> SourceError:
+    remedy = "open a file on a disk that all processes see, with mode 'r'"
+    return SourceError(f"`{name}` cannot be read in another process: {reason}; {remedy}")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -267,6 +281,13 @@ class SliceOutput(OnDisk):
     def write_bytes(self) -> int:
         """Bytes that writing needs beyond the rows: copies of one chunk."""
         return 3 * _chunk_bytes(self.array)
+
+    @property
+    def first(self) -> npt.NDArray[Any] | None:
+        """See `SliceInput.first`. Also None if the array cannot be read before it is written."""
+        with suppress(Exception):  # libraries raise errors of any type
+            return np.asarray(self.array[..., :1, :]) if _may_be_in_memory(self.array) else None
+        return None
 
     def begin(self) -> Self:
         """Mark the array as incomplete.
