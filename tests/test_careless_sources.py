@@ -1,6 +1,7 @@
 """Inputs and sources of users that break their promises get an error, where compiled loops would read any memory."""
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import array_api_strict
@@ -12,6 +13,7 @@ import cqs
 from cqs.errors import ShapeError, SourceError
 from cqs.kernels import KeyChunk
 from cqs.scores import Scores
+from cqs.sources import NpyInput
 
 X = np.random.default_rng(0).standard_normal((1, 2, 100, 8), np.float32)
 WRONG = {"dtype": X.astype(np.float64), "tokens": X[:, :, :97], "heads": X[:, :1], "width": X[..., :4]}
@@ -71,3 +73,17 @@ def test_a_worker_refuses_the_scores_of_another_problem() -> None:
     scores = Scores.of(cqs.plan(one, one, one).problem, X, bias=bias)
     with pytest.raises(ShapeError, match=r"`scores` must be for \(1, 2\) heads of 100 queries, got \(1, 1\) of 100"):
         cqs.Worker.of(cqs.plan(X, X, X, bias=bias), cqs.ArraySource(X, X, X), scores)
+
+
+@pytest.mark.parametrize("what", ["map", "gradients"])
+def test_an_input_stays_open_between_the_passes_of_a_call(what: str, tmp_path: Path) -> None:
+    bias = np.full((100, 100), -1e9, np.float32)  # for which a further pass is needed
+    out, lse = cqs.attention(X, X, X, bias=bias, return_lse=True)
+
+    def call(q: Any) -> np.ndarray:
+        if what == "map":
+            return cqs.attention_map(q, X, bias=bias)
+        return cqs.attention_backward(X, q, X, X, out, lse, bias=bias).dk
+
+    np.save(tmp_path / "q.npy", X)
+    np.testing.assert_allclose(call(NpyInput(tmp_path / "q.npy")), call(X), atol=1e-5)

@@ -27,6 +27,7 @@ from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_b
 from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_input
+from cqs.sources.lending import lent
 from cqs.types import Array, InputLike
 
 __all__ = ["attention_map"]
@@ -154,7 +155,8 @@ def attention_map(
         if lse is None:
             with budget_beside(memory, held, "to compute the log-sum-exps") as left:
                 cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if left is None else {"memory": left}
-                lse = cqs.api.attention(q, k, dummy_values(problem, like), return_lse=True, **rule, **options, **cut)[1]
+                values = dummy_values(problem, like)
+                lse = cqs.api.attention(lent(q), lent(k), values, return_lse=True, **rule, **options, **cut)[1]
         rest = None
         if is_coarse(lse):
             plan, held = planning(has_rest=True)
