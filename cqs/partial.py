@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
-from cqs.backend.arrays import is_cupy, namespace_of, on_host
+from cqs.backend.arrays import is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.backend.cuda import arrays_device
 from cqs.cuda import merge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
@@ -139,7 +139,7 @@ def merge(a: Partial, b: Partial) -> Partial:
         rule, got = "have the shapes of `a`, {} and {}".format(*shapes[0]), "shapes {} and {}".format(*shapes[1])
         raise ShapeError.of("b", rule, got, "merge results of the same queries and heads")
     xp = namespace_of(a=a.lse, b=b.lse)
-    with arrays_device(a.lse):
+    with arrays_device(a.lse), plain_arithmetic():
         weight_a, weight_b, (lse, rest) = merge_weights(xp, LogSum(a.lse, a.rest), LogSum(b.lse, b.rest))
         return Partial(a.out * weight_a[..., None] + b.out * weight_b[..., None], lse, rest)
 

@@ -1,7 +1,7 @@
 """The Worker: computes the partial results of a task from a source. It keeps no state and does not communicate."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -191,7 +191,7 @@ class Worker:
             raise OptionError.of("task", rule, got, "take one of the plan whose `problem` this worker has")
         refuse_other_tasks(self.only, task)
 
-    def join(self, task: Task, parts: Sequence[TaskResult]) -> TaskResult:
+    def join(self, task: Task, parts: Iterable[TaskResult]) -> TaskResult:
         """Merge the results of the parts that `cqs.divide` made of a task, given in their order.
 
         Raises
@@ -199,9 +199,11 @@ class Worker:
         TileError
             If parts are missing or doubled, or belong to another task.
         """
+        parts = tuple(parts)
         tiles = [tile for part in parts for tile in part.task.tiles]
         is_ours = all((part.task.index, part.task.heads) == (task.index, task.heads) for part in parts)
         is_ours &= all(part.signature in (None, self._signature) for part in parts)
+        is_ours &= all(part.changes_scores == (self.scores is not None) for part in parts)
         if not is_ours or _corners(tiles) != _corners(task.tiles):
             rule, remedy = "be all parts that `cqs.divide` made of the task, each once", "run those that are missing"
             raise TileError.of("parts", rule, f"{len(parts)} that do not make up task {task.index}", remedy)

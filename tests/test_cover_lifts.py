@@ -2,12 +2,14 @@
 
 from itertools import product as pairs
 from math import gcd
+from typing import Any
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cqs.quorum import DifferenceCover, difference_cover, partial_lift, singer, size_lower_bound
+from cqs.quorum import DifferenceCover, difference_cover, lift, partial_lift, singer, size_lower_bound
 from cqs.quorum.constructions import Reduced, Repaired, best_moves, cells_measured, move, reach_of_ruler
 from cqs.quorum.constructions.repair import repair
 from cqs.quorum.rulers import likely_added, likely_left, rulers
@@ -145,3 +147,13 @@ def test_every_completed_lift_is_verified_and_proved() -> None:
         completed_lift(W).certificate.verify()
     assert any(isinstance(completed_lift(W).construction.construction, Reduced) for W in completed_moduli())
     assert completed_lift(1000) is None
+
+
+@pytest.mark.parametrize("kind", [list, np.array])
+def test_a_ruler_may_be_any_sequence_of_whole_numbers(kind: Any) -> None:
+    cover, ruler = difference_cover(7), (0, 1, 4, 6)
+    assert lift(cover, kind(ruler), 85).certificate.to_json() == lift(cover, ruler, 85).certificate.to_json()
+
+
+def test_a_witness_does_not_compute_in_the_type_of_the_difference() -> None:
+    assert difference_cover(7).witness(np.uint8(4)) == (0, 3)

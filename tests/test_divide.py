@@ -20,6 +20,7 @@ from cqs.kernels import KERNELS, KeyChunk, numpy_threads, registry
 from cqs.masks import Causal, Mask, SlidingWindow
 from cqs.partial import Partial
 from cqs.schedule import Grain, HeadBlock, Plan, Task, divide
+from cqs.scores import Scores
 from cqs.sources import ArraySource
 from cqs.testing import assert_exact
 from cqs.tiler import Tiler
@@ -314,3 +315,12 @@ def test_inputs_for_which_there_is_no_memory_are_read_in_parts(strategy: str, wh
 def test_only_a_task_is_divided(task: object) -> None:
     with pytest.raises(OptionError, match=r"`task` must be a `Task`, got \w+; as in `cqs.divide\(plan.task\(0\)\)`"):
         cqs.divide(task)  # type: ignore[arg-type]
+
+
+def test_parts_are_joined_only_if_they_changed_scores_alike() -> None:
+    x = np.ones((1, 90, 8))
+    plan, source = cqs.plan(x, x, x, workers=7, softcap=1.0), ArraySource(x, x, x)
+    task, capping = plan.task(0), Worker.of(plan, source, Scores.of(plan.problem, x, 1.0, None, None))
+    assert capping.join(task, map(capping.run, divide(task))).task == task
+    with pytest.raises(TileError, match="`parts` must"):
+        capping.join(task, map(Worker.of(plan, source).run, divide(task)))

@@ -95,3 +95,9 @@ def test_invalid_arguments_are_refused(model) -> None:
             model(TOKENS)
     with pytest.raises(BackendError, match="be a PyTorch module, got str"), cqs.huggingface.attention_maps("gpt2"):
         pytest.fail("the block is not entered")
+
+
+def test_bins_from_a_generator_serve_all_layers(model) -> None:
+    with cqs.huggingface.attention_maps(model, rows=iter([0, 5])) as maps:
+        model(TOKENS)
+    assert [found.shape[-2] for _, found in maps] == [2, 2]

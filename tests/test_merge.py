@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from problems import ON_NUMPY
 
+import cqs
 from cqs.errors import CQSError
 from cqs.kernels import KERNELS, KeyChunk
 from cqs.partial import Partial, merge, merge_into
@@ -215,3 +216,9 @@ def test_derivatives_are_right_for_equal_and_for_distant_log_sum_exps(gap: float
     weight = 1 / (1 + np.exp(gap))
     expected = -weight * (1 - weight), weight, weight * (1 - weight)
     np.testing.assert_allclose([x.item() for x in (of_out, of_lse, second)], expected, rtol=1e-6)
+
+
+def test_a_weight_may_vanish_whatever_numpy_is_told_to_raise() -> None:
+    out, lse = np.ones((1, 3, 2), np.float32), np.zeros((1, 3), np.float32)
+    with np.errstate(all="raise"):
+        assert np.array_equal(cqs.merge(cqs.Partial(out, lse), cqs.Partial(2 * out, lse - 200)).out, out)

@@ -71,6 +71,7 @@ def attention_maps(
     if selected and selected.isdisjoint(implementations):
         raise _unused(" and ".join(map(repr, sorted(selected))))
     maps: list[tuple[str, Array]] = []
+    rows, columns = (list(x) if isinstance(x, Iterator) else x for x in (rows, columns))  # every layer reads them
 
     def record(module: Any, q: Array, k: Array, lse: Array, **options: Any) -> None:
         if module in names:

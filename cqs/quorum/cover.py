@@ -122,9 +122,10 @@ class DifferenceCover:
 
         Raise a `QuorumError` if d is not a whole number.
         """
-        if as_index(d) is None:
+        difference = as_index(d)
+        if difference is None:
             raise QuorumError.of("d", "be a whole number", repr(d), "it is a difference modulo W")
-        return next((a, b) for a, b in product(self.base, repeat=2) if (a - b - d) % self.modulus == 0)
+        return next((a, b) for a, b in product(self.base, repeat=2) if (a - b - difference) % self.modulus == 0)
 
     @property
     def certificate(self) -> Certificate:

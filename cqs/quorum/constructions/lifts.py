@@ -1,11 +1,11 @@
 """Lifts of a cover of Z_v by a ruler of reach L, to any modulus up to 2 L v + 1 and, with repairs, beyond."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import combinations
 from typing import ClassVar
 
-from cqs.checks import whole_number
+from cqs.checks import as_index, whole_number
 from cqs.errors import QuorumError
 from cqs.quorum.construction import Construction, registered
 from cqs.quorum.constructions.amendments import Repaired
@@ -120,7 +120,7 @@ def lift(cover: DifferenceCover, ruler: tuple[int, ...], W: int) -> DifferenceCo
     >>> lift(difference_cover(7), (0, 1, 4, 6), 85).size
     12
     """
-    W, reach = _checked(cover, ruler, W)
+    ruler, W, reach = _checked(cover, ruler, W)
     if reach < W:
         remedy = "use a longer ruler, a cover of a larger modulus, or `partial_lift`"
         raise QuorumError.of("W", f"be at most 2 L v + 1 = {reach}", W, remedy)
@@ -155,7 +155,7 @@ def partial_lift(
     1 to 37. Modulo 73 its marks are a cover of Z_73 with nine elements, one of them twice. With a Singer difference set
     it gives 10 (q + 1) - 1 elements for 72 v < W < 74 v.
     """
-    W, reach = _checked(cover, ruler, W)
+    ruler, W, reach = _checked(cover, ruler, W)
     moves = [(t, s) for _, t, s in best_moves(cover, ruler, W)[:_N_MOVES]] if reach < W else [(1, 0)]
     around = cover.modulus * ruler[-1] - W
     if 0 < abs(around) < cover.modulus:
@@ -174,9 +174,10 @@ def partial_lift(
     return best
 
 
-def _checked(cover: DifferenceCover, ruler: tuple[int, ...], W: int) -> tuple[int, int]:
+def _checked(cover: DifferenceCover, ruler: tuple[int, ...], W: int) -> tuple[tuple[int, ...], int, int]:
     checked_cover("cover", cover)
     W = whole_number("W", W, 1, "W is the number of workers", QuorumError)
-    if not ruler or ruler[0] != 0 or list(ruler) != sorted(set(ruler)):
+    marks = tuple(-1 if n is None else n for n in map(as_index, ruler)) if isinstance(ruler, Iterable) else ()
+    if not marks or marks[0] != 0 or list(marks) != sorted(set(marks)):
         raise QuorumError.of("ruler", "be marks in increasing order from 0", ruler, "for example (0, 1, 4, 6)")
-    return W, 2 * reach_of_ruler(ruler) * cover.modulus + 1
+    return marks, W, 2 * reach_of_ruler(marks) * cover.modulus + 1
