@@ -8,7 +8,13 @@ import pytest
 from fake_cupy import Machine
 
 import cqs
+from cqs.backend import CudaDevice
 from cqs.backend.cuda_memory import allocate_at_most
+from cqs.engines.uploads import Uploads
+from cqs.feeds import Direct
+from cqs.schedule import Group, SlotBytes
+from cqs.schedule.task import Read
+from cqs.sources import ArraySource
 
 X = np.random.default_rng(0).standard_normal((4, 1500, 64), dtype=np.float32)
 CALLS: dict[str, dict[str, Any]] = {
@@ -75,3 +81,23 @@ def test_a_limit_counts_what_is_in_use(machine: Machine) -> None:
         c = cupy.ones(4096, np.uint8)
     assert (int(c.sum()), b.size) == (4096, 0)
     cupy.empty(8192, np.uint8)
+
+
+def test_a_run_waits_for_arrays_that_the_caller_still_writes(machine: Machine) -> None:
+    import cupy
+
+    table = cupy.asarray(np.arange(8, dtype=np.float32))  # as one that a `score_mod` reads
+    with CudaDevice(0).opened() as session:
+        assert session.download(table + 1).result().tolist() == list(range(1, 9))
+
+
+def test_slots_of_a_skipped_task_are_freed_after_their_copies(machine: Machine) -> None:
+    x = np.ones((1, 128, 8), np.float32)
+    reads = [Read("queries", Group(i, 64 * i, 64 * (i + 1)), None) for i in range(2)]
+    with CudaDevice(0).opened() as session:
+        order = ((0, read, x.nbytes // 2) for read in reads)
+        feed = Uploads(session, Direct(ArraySource(x, x, x)), order, SlotBytes(keys=0, queries=x.nbytes))
+        feed.release([feed.take(reads[0], 0)])  # the second group is copied ahead, and never waited for
+        feed.skip(0)
+        arrays = [session.xp.zeros(65 * 8, dtype=np.float32) for _ in reads]  # in the memory of the slots
+        assert not any(session.download(array).result().any() for array in arrays)

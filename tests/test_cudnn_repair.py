@@ -10,6 +10,7 @@ import pytest
 from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import Case, computed, cudnn, true_cupy  # noqa: F401
 
+from cqs.kernels import cudnn_repair
 from cqs.masks import Causal, Documents, SlidingWindow
 from cqs.testing import assert_exact
 
@@ -80,3 +81,23 @@ def test_what_is_not_finite_reaches_only_rows_that_see_it(
 @pytest.mark.parametrize("what", _CHECKS)
 def test_what_is_not_finite_reaches_only_rows_that_see_it_on_a_gpu(what: str, name: str, poison: float) -> None:
     _CHECKS[what](true_cupy(), CUT[name], poison)
+
+
+@pytest.mark.usefixtures("repairs", "cudnn")
+def test_rows_are_repaired_from_subnormal_values(cupy: ModuleType) -> None:  # noqa: F811
+    case = Case(mask=Causal(), heads=(1, 1), queries=4, keys=4)
+    q, k, v = case.arrays()
+    v[...] = -(2.0**-20)
+    v[:, -1] = np.nan
+    out, _ = computed(cupy, case, *map(cupy.asarray, (q, k, v)))
+    np.testing.assert_allclose(out[:, :-1], -(2.0**-20), rtol=1e-3)
+
+
+@pytest.mark.usefixtures("repairs", "cudnn")
+def test_more_rows_than_blocks_and_more_keys_than_threads_are_repaired(
+    cupy: ModuleType,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(cudnn_repair, "_MOST_BLOCKS", 3)
+    monkeypatch.setattr(cudnn_repair, "_THREADS", 8)
+    check_poisoned_values(cupy, Case(mask=Causal()), np.inf)

@@ -9,6 +9,9 @@ from test_gemm_kernel import Device, device  # noqa: F401
 
 import cqs
 from cqs.backend.arrays import namespace_of
+from cqs.cuda import scan_values, scanning
+from cqs.kernels import KeyChunk, Region, gemm
+from cqs.masks import Causal
 from cqs.partial import Partial, merge_into
 from cqs.schedule.settings import BLOCK_BYTES
 
@@ -95,3 +98,29 @@ def test_arrays_on_a_gpu_are_computed_in_large_blocks(cupy: ModuleType) -> None:
     assert cqs.plan(there, there, there).grain.block_bytes >= 32 << 20
     assert cqs.plan(there, there, there, kernel="blockwise").grain.block_bytes == BLOCK_BYTES
     assert cqs.plan(x, x, x).grain.block_bytes == BLOCK_BYTES
+
+
+def test_sums_of_more_rows_than_blocks_are_repaired(
+    device: Device,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(gemm, "_MOST_BLOCKS", 2)
+    x, v = np.ones((2, 2, 9, 4), np.float32)
+    v[:, -1] = np.nan
+    q, k, v = device.put(x, x, v)
+    found = gemm.attend(q, [KeyChunk(k, v)], scale=1.0, region=Region.whole(9, 9, Causal()))
+    np.testing.assert_allclose(found.out.get()[:, :-1], 1, rtol=1e-6)
+
+
+@pytest.mark.parametrize("width", [8, 7], ids=["16 bytes at once", "one by one"])
+def test_more_values_than_threads_are_scanned(
+    device: Device,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    width: int,
+) -> None:
+    monkeypatch.setattr(scanning, "_MOST_BLOCKS", 1)
+    values = np.ones((3, 101, width), np.float32)
+    values[-1, -1, -2:] = np.inf, 3e38
+    there, facts = device.put(values, np.zeros(2, np.int32))
+    scan_values(there, 101, facts)
+    assert facts.get().tolist() == [1, 1]
