@@ -7,8 +7,10 @@ import pytest
 from fake_cupy import cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import CASES, Case, check, computed, cudnn  # noqa: F401
 
+import cqs
 from cqs.kernels import KeyChunk, Region, cudnn_graphs
 from cqs.kernels.cudnn import attend
+from cqs.masks import Causal
 from cqs.testing import assert_exact
 
 
@@ -55,3 +57,35 @@ def test_the_graph_that_was_not_used_for_longest_is_dropped(
     for queries in (8, 16, 8, 24, 8, 16):
         check(cupy, Case(queries=queries))
     assert [graph.tensors["q"].dim[2] for graph in cudnn.graphs] == [8, 16, 24, 16]
+
+
+def test_a_graph_is_dropped_only_after_it_has_run(
+    cupy: ModuleType,  # noqa: F811
+    cudnn: ModuleType,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(cudnn_graphs, "_MOST_GRAPHS", 1)
+    first, second = ([cupy.asarray(x) for x in Case(queries=n).arrays()] for n in (8, 16))
+    attend(first[0], [KeyChunk(*first[1:])], scale=1.0)
+    has_run = cupy.cuda.get_current_stream().record()
+    assert not has_run.done
+    attend(second[0], [KeyChunk(*second[1:])], scale=1.0)
+    assert has_run.done
+
+
+def test_a_graph_is_not_used_for_another_scale(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
+    arrays = Case().arrays()
+    for scale in (0.25, 0.5):
+        assert_exact(cqs.attention(*arrays, scale=scale, backend="cupy", kernel="cudnn"), *arrays, scale=scale)
+
+
+@pytest.mark.parametrize("heads", [(2, 2), (6, 3), (10, 2), (7, 1)], ids=str)
+def test_no_graph_has_more_batch_entries_or_heads_than_cudnn_can_launch(
+    cupy: ModuleType,  # noqa: F811
+    cudnn: ModuleType,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    heads: tuple[int, int],
+) -> None:
+    monkeypatch.setattr(cudnn_graphs, "_MOST_HEADS", 3)
+    check(cupy, Case(batch=(2, 2), heads=heads, queries=5, keys=7, mask=Causal(1)))
+    assert max(n for graph in cudnn.graphs for n in graph.tensors["q"].dim[:2]) <= 3

@@ -154,7 +154,8 @@ def test_the_page_has_every_reason_and_no_other(monkeypatch: pytest.MonkeyPatch)
 
     cupy, _ = installed(monkeypatch)
     found = {reason(X), reason(np.ones((2, 16, 12), np.float16)), reason(HALF, softcap=2.0), reason(HALF, scale=-1.0)}
-    for versions in (("1.9.0", 92800), ("1.32.0", 91002)):
+    monkeypatch.setattr(fake_cupy.devices, "CAPABILITY", (10, 0))
+    for versions in (("1.9.0", 92800), ("1.32.0", 91002), ("1.32.0", 92500)):
         fake_cudnn.install(monkeypatch, *versions)
         found.add(missing())
     fake_cudnn.install(monkeypatch)

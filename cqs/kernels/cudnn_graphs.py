@@ -26,7 +26,10 @@ _INSTALL = "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as
 _OLDEST_FRONTEND, _OLDEST_CUDNN = (1, 28), 91900  # the oldest versions that built every graph
 _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they build a graph
 _OLDEST_DEVICE = 80  # compute capability 8.0
+# Older versions compute single queries wrongly on these devices: https://github.com/pytorch/pytorch/issues/193893
+_BLACKWELL, _MENDED = range(100, 120), 92501
 _ALIGNED = 16  # bytes; alignment that cuDNN needs
+_MOST_HEADS = 65535  # and most batch entries: cuDNN builds graphs for more, but cannot launch them
 _MOST_GRAPHS = 512  # maximum number of graphs that a handle caches
 _Q, _K, _V, _OUT, _LSE = range(1, 6)  # tensor IDs in a graph
 
@@ -76,6 +79,8 @@ def missing(device: int | None = None) -> str | None:
         return f"there is no CUDA device ({error})"
     if capability < _OLDEST_DEVICE:
         return f"needs a device of compute capability 8.0 or higher, not {capability / 10}; use another kernel"
+    if capability in _BLACKWELL and (backend := _load().backend_version()) < _MENDED:
+        return f"cuDNN must be {_dotted(_MENDED)} or later on this device, not {_dotted(backend)}; {_INSTALL}"
     return None
 
 
@@ -118,6 +123,10 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
         Shape of the visible pairs. Every row sees at least one key, so it does not matter what cuDNN writes for rows
         that see none.
     """
+    if max(q.shape[:2]) > _MOST_HEADS:
+        for own, keys in _halves(q, k):
+            sdpa(q[own], k[keys], v[keys], out[own], lse[own], scale=scale, shape=shape)
+        return
     cupy = import_cupy()
     q, k, v = (_readable(cupy, array) for array in (q, k, v))
     is_writable = lse.flags.c_contiguous and lse.data.ptr % _ALIGNED == 0  # some rows of a single head are unaligned
@@ -249,6 +258,15 @@ def _load() -> Any:
     load_libraries()
     import_cupy().cuda.get_local_runtime_version()  # loads the CUDA runtime
     return importlib.import_module("cudnn")
+
+
+def _halves(q: Array, k: Array) -> Iterator[tuple[tuple[slice, ...], tuple[slice, ...]]]:
+    """Halve the batch entries or the heads, whichever are more; yield indices into the queries and into their keys."""
+    axis = int(q.shape[1] > q.shape[0])
+    n, shared, before = q.shape[axis], q.shape[axis] // k.shape[axis], (slice(None),) * axis
+    middle = k.shape[axis] // 2 * shared or n // 2
+    for start, stop in ((0, middle), (middle, n)):
+        yield (*before, slice(start, stop)), (*before, slice(start // shared, -(-stop // shared)))
 
 
 def _readable(cupy: Any, array: Array) -> Array:
