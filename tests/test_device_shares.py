@@ -1,16 +1,22 @@
 """Division of work among devices: a slow one gets fewer tasks, and if one fails, the others stop after their task."""
 
 import itertools
+import signal
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
 import numpy as np
 import pytest
+from fake_cupy import Machine
 from slow_device import SlowDevice
+from systems import needs_unix
 
 import cqs
+from cqs.backend.threads import Stopped, raise_if_stopped
 from cqs.engines.devices import _Drawn
 from cqs.engines.turns import Turns
 from cqs.events import TaskStarted
@@ -115,3 +121,34 @@ def test_a_thread_that_is_too_far_ahead_goes_on_when_the_turns_are_closed() -> N
     turns.close()
     waiting.join(10)
     assert not waiting.is_alive()
+
+
+@needs_unix
+@pytest.mark.usefixtures("nothing_is_left_behind")
+@pytest.mark.parametrize("kernel", ["gemm", "blockwise"])
+def test_ctrl_c_stops_all_gpus_within_their_tasks_and_waits_for_them(machine: Machine, kernel: str) -> None:
+    x, begun, ended, both = np.zeros((2, 4000, 4), np.float32), [], [], threading.Barrier(2)
+    first_calls = {"cqs-cuda:0": both.wait, "cqs-cuda:1": both.wait}
+
+    def slow(scores: Any, *_: Any) -> Any:
+        name = threading.current_thread().name[: len("cqs-cuda:0")]
+        first_calls.pop(name, int)(100)
+        if name == "cqs-cuda:0":
+            begun.append(scores.shape)
+            if len(begun) == 1:
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+                with suppress(Stopped):
+                    for _ in range(1000):
+                        time.sleep(0.01)
+                        raise_if_stopped()
+                time.sleep(0.1)  # a call that did not wait would end now
+            ended.append(scores.shape)
+        return scores
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            cqs.attention(x, x, x, is_causal=True, backend="cupy", devices=[0, 1], kernel=kernel, score_mod=slow)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert len(begun) == len(ended) == 1

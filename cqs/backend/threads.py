@@ -60,7 +60,8 @@ def stopped_by(event: threading.Event) -> AbstractContextManager[None]:
 def raise_if_stopped() -> None:
     """Raise `Stopped` if the work of this thread was cancelled. Long computations should call it regularly."""
     queue: _Queue[Any] | None = getattr(_state, "queue", None)
-    if queue is not None and queue.is_off:
+    stop: threading.Event | None = getattr(_state, "stop", None)
+    if (queue is not None and queue.is_off) or (stop is not None and stop.is_set()):
         raise Stopped
 
 

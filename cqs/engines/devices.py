@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, replace
+from queue import SimpleQueue
 from typing import Any
 
 from cqs.backend import Device, Download, Session, TimedSession
@@ -68,6 +69,7 @@ class DeviceEngine:
         """Run the tasks on several devices, each with its own thread, and pass on results in the plan's order."""
         turns, stop = Turns(accept, drawn.tasks, most_ahead=2 * len(self.devices)), threading.Event()
         failures: list[BaseException] = []
+        ended: SimpleQueue[None] = SimpleQueue()
 
         def work(device: Device, name: str) -> None:
             try:
@@ -77,21 +79,21 @@ class DeviceEngine:
                 failures.append(error)
                 drawn.close()
                 turns.close()
+            ended.put(None)
 
         named = zip(self.devices, numbered(device.name for device in self.devices), strict=True)
         threads = [threading.Thread(target=work, args=(device, name), name=f"cqs-{name}") for device, name in named]
-        for thread in threads:
-            thread.start()
         try:
             for thread in threads:
-                thread.join()
-        except BaseException:  # interrupted
+                thread.start()
+            for _ in threads:
+                ended.get()  # not `join`: in Python 3.11, Ctrl-C in it makes a running thread count as ended
+        finally:
             stop.set()
             drawn.close()
             turns.close()
-            for thread in threads:
+            for thread in filter(threading.Thread.is_alive, threads):
                 thread.join()
-            raise
         if failures:
             raise failures[0]
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from cqs.backend import CudaDevice
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of
+from cqs.backend.threads import raise_if_stopped
 from cqs.kernels import blockwise, cudnn_graphs
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.by_coverage import Part, Shape, cut_by_coverage, part_of
@@ -78,7 +79,7 @@ def attend(
       ``4 * block_bytes`` each;
     - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; copies of arrays that
       cuDNN cannot read in place, ``2 * H * T * D + 2 * G * S * (D + E)``, or 0 for contiguous arrays; and cuDNN's
-      workspace, which is 256 bytes for every graph on Hopper, and assumed to be 1 MiB;
+      workspace, which is assumed to be 1 MiB. On Hopper it is 256 bytes, but up to 2 MiB for a single query;
     - while the rest is computed: the same for the T of the largest rest, with the memory of `other` in place of copies
       and workspace.
 
@@ -107,6 +108,7 @@ def attend(
         cut_off = [part.columns for part in cut.parts if part.shape is not Shape.FULL]
         repair = Repair(_columns(chunks, merged(cut_off))) if total.out.size and cut_off else None
         for part in cut.parts if total.out.size else ():
+            raise_if_stopped()
             total.add_part(q, chunks, part, scale, repair)
         for rest in cut.rest if total.out.size else ():
             rest_region = part_of(region, rest.rows, rest.pieces)

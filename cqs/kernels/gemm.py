@@ -17,6 +17,7 @@ import numpy as np
 
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, plain_arithmetic
 from cqs.backend.cuda_libraries import import_cupy
+from cqs.backend.threads import raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.cuda import launch, scan_values, stacks, step_of
 from cqs.kernels.blocks import column_blocks, in_chunks
@@ -119,6 +120,7 @@ class _Call:
         for rows in even_cuts(self.shape.n_queries, self.block.rows):
             blocks = column_blocks(self.region, rows, self.block.columns)
             for n, pieces in enumerate(blocks):
+                raise_if_stopped()
                 hidden = self._hidden(rows, pieces)
                 for heads in groups:
                     self._attend(heads, rows, pieces, hidden, n == 0)
