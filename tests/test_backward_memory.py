@@ -26,8 +26,9 @@ pytestmark = pytest.mark.usefixtures("nothing_is_left_behind", "gradients_are_co
 @pytest.fixture(scope="module")
 def gradients_are_compiled() -> None:
     """Load compiled code before memory is measured."""
-    x, lse = np.zeros((1, 7, 4), np.float32), np.zeros((1, 7), np.float32)
-    cqs.attention_backward(x, x, x, x, x, lse)
+    for dtype in (np.float32, np.float64):
+        x, lse = np.zeros((1, 7, 4), dtype), np.zeros((1, 7), dtype)
+        cqs.attention_backward(x, x, x, x, x, lse)
 
 
 Arrays = list[np.ndarray]
