@@ -7,6 +7,7 @@ from cqs.backward.bias import BiasShape
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
+from cqs.schedule.settings import block_steps
 from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
@@ -36,7 +37,7 @@ class BackwardCandidate(PassCandidate):
 
     def projected_bytes(self) -> int:
         """Return an upper bound of the peak memory: the gradients, tasks in flight, and results that wait."""
-        p, setting, sizes = self.problem, self.setting, self.sizes
+        p, sizes = self.problem, self.sizes
         call, a = CallShape.of(p, self.grain, sizes), DTYPES[p.accumulator_dtype].itemsize
         n_kv = call.batch * call.kv_heads
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
@@ -47,15 +48,11 @@ class BackwardCandidate(PassCandidate):
             strips = 2 * self.n_groups**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
             of_task = call, strips, sizes.query_rows, sizes.key_tokens
             beside = self.bias.most_beside(*of_task) * a
-            # the result of a single task becomes the gradient itself
-            result += self.bias.most_of_task(*of_task) * a if self.n_tasks > 1 else 0
+            # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
+            is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
+            result += 0 if is_whole else self.bias.most_of_task(*of_task) * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
-        shares = (BACKWARD_SHARES - 1) * keys * a if n_kv < BACKWARD_SHARES and call.is_shared else 0
-        if call.batch > 1 and (setting.changes_scores or not p.mask.is_shared):
-            # gradients of the entries that are computed at the same time
-            n_entries = min(max(setting.threads, setting.in_flight), call.batch)
-            shares = (BACKWARD_SHARES - 1) * keys * a if call.kv_heads < BACKWARD_SHARES else 0
-            shares = (shares + rows * p.width * a) * n_entries // call.batch
+        shares = self._of_kernel_calls(call, keys, rows * p.width) * a
         task, whole = read + self._of_rows_and_heads(call, rows) + shares, self.gradient_bytes
         if self.has_rest:  # gradients of the output are copied to be scaled
             task, whole = task + rows * p.value_width * a, whole + BYTES_PER_ROW * prod(p.lse_shape)
@@ -86,6 +83,21 @@ class BackwardCandidate(PassCandidate):
         if self.setting.output == "new":
             remedy += "; `cqs.attention_backward` does not count arrays given as `into`"
         return remedy
+
+    def _of_kernel_calls(self, call: CallShape, of_keys: int, of_queries: int) -> int:
+        """Bound the numbers in gradients that the kernel calls of a task hold, beside those of its keys and queries.
+
+        A call with fewer than four key heads has shares, whose sums are as large as three more heads at most. That may
+        be a call for one entry, for one head, or for the last block of heads.
+        """
+        p, setting, n_kv = self.problem, self.setting, call.batch * call.kv_heads
+        shares = (BACKWARD_SHARES - 1) * of_keys // max(n_kv, 1) * call.is_shared
+        if setting.changes_scores or not p.mask.is_shared:
+            threads = max(setting.threads, setting.in_flight)
+            of_entries = of_queries * min(threads, call.batch) // call.batch if call.batch > 1 else 0
+            return shares * min(threads, n_kv) + of_entries
+        is_uneven = self.grain.kv_heads is not None and any(n % step for n, step in block_steps(p, self.grain))
+        return shares if n_kv < BACKWARD_SHARES or is_uneven else 0
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""

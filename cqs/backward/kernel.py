@@ -203,6 +203,8 @@ def _add_to_bias(
 def _sums_of_diagonals(xp: Namespace, block: Array) -> Array:
     """Return the sums of all diagonals of `(t, s)` numbers, `(t + s - 1,)`, beginning at the bottom left."""
     t, s = block.shape
+    if t > s:  # the padding would be larger than the block
+        return xp.flip(_sums_of_diagonals(xp, block.T), axis=0)
     padding = xp.zeros((t, t), dtype=block.dtype, device=block.device)
     # in rows that are one number shorter, each row begins one place further to the right than the row before
     numbers = xp.reshape(xp.concat([xp.flip(block, axis=0), padding], axis=1), (-1,))

@@ -59,8 +59,10 @@ def differentiate_per_head(
             return together
     kernel_of_part = partial(kernel, scale=scale, block_bytes=block_bytes)
     if prod(region.lead[-1:]) == 1 and bias_sums is None:
-        regions = {b: region.at(head_in_problem(heads, b)) for b in np.ndindex(*batch)}
-        return _differentiate_entries(kernel_of_part, rows, chunks, gradients, regions, _captured(region), threads)
+        if not batch:  # a single entry, whose gradients need no copy
+            region = region.at(head_in_problem(heads, ()))
+            return kernel_of_part(rows, chunks, gradients, region=region, threads=threads)
+        return _differentiate_entries(kernel_of_part, rows, chunks, gradients, region, heads, threads)
     return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, heads, bias_sums, threads)
 
 
@@ -134,8 +136,8 @@ def _differentiate_entries(
     rows: QueryRows,
     chunks: Sequence[KeyChunk],
     gradients: Sequence[KeyChunk],
-    regions: dict[tuple[int, ...], Region],
-    captured: CapturedSums | None,
+    region: Region,
+    heads: HeadBlock | None,
     threads: int,
 ) -> Array:
     """Call `kernel` once for each batch entry: with one thread each, and the last few with all threads."""
@@ -143,9 +145,10 @@ def _differentiate_entries(
 
     def add(b: tuple[int, ...], threads: int = 1) -> None:
         of_keys = ([KeyChunk(c.k[(*b, ...)], c.v[(*b, ...)]) for c in some] for some in (chunks, gradients))
-        dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=regions[b], threads=threads)
+        of_entry = region.at(head_in_problem(heads, b))  # not kept, since it caches what the mask hides
+        dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=of_entry, threads=threads)
 
-    entries = list(regions)
+    entries, captured = list(np.ndindex(*rows.q.shape[:-3])), _captured(region)
     n_alone = len(entries) - len(entries) % threads if threads > 1 else 0
     _share(entries[:n_alone], lambda b, _: add(b), threads, captured)
     for b in entries[n_alone:]:

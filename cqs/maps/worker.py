@@ -178,8 +178,9 @@ def _keys_of(keys: Array, heads: range, shared: int) -> Array:
     """Return the keys of some query heads, `(..., heads, s, D)`, or `(..., s, D)` for a single one."""
     if len(heads) == 1:
         return keys[..., heads.start // shared, :, :]
-    xp = namespace_of(k=keys)
-    return xp.take(keys, xp.asarray([h // shared for h in heads], device=keys.device), axis=keys.ndim - 3)
+    xp, first = namespace_of(k=keys), heads.start // shared
+    keys = keys[..., first : heads[-1] // shared + 1, :, :]  # NumPy's `take` copies all that is not contiguous
+    return xp.take(keys, xp.asarray([h // shared - first for h in heads], device=keys.device), axis=keys.ndim - 3)
 
 
 def _tokens(groups: Sequence[Group]) -> Integers:

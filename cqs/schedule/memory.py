@@ -242,7 +242,7 @@ def _sums_bytes(p: AttentionProblem, setting: Setting, call: _Call, sizes: TaskS
     # rows are converted before they are written, unless the output has the accumulator dtype
     converted = DTYPES[setting.output_dtype or p.dtype].itemsize != call.wide
     converted |= setting.output == "written"  # rows that are not contiguous are copied
-    written = min(WRITE_BYTES, prod(p.out_shape) * call.wide) * converted
+    written = min(max(WRITE_BYTES, call.row_bytes), prod(p.out_shape) * call.wide) * converted
     if setting.is_spilled and rows_pending:  # each group is read, merged and written back
         return written + sizes.bundle_rows * call.row_bytes
     return written + rows_pending * call.row_bytes
@@ -255,7 +255,7 @@ def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain
     step = sizes.call_rows * call.row_bytes if grain.is_streamed else 0  # result for one part of the keys
     if setting.is_for_gpu:
         return step
-    products = 2 * min(MERGE_BLOCK * call.wide, rows * call.row_bytes)
+    products = min(max(2 * MERGE_BLOCK * call.wide, call.row_bytes), 2 * rows * call.row_bytes)  # at least one query
     n_heads = call.shape.n_heads
     return products + step + _MERGE_VECTORS * min(rows * n_heads, max(MERGE_ROWS, n_heads)) * call.wide
 

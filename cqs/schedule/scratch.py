@@ -25,6 +25,7 @@ __all__ = [
     "PAGE_KEYS",
     "PAIR_BYTES",
     "PANEL",
+    "SOME_KEYS",
     "TILE_KEYS",
     "TILE_WIDTH",
     "NumbaBlock",
@@ -67,6 +68,8 @@ PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
+SOME_KEYS = 64  # keys whose values are not finite, that the NumPy kernel adds at a time
+_VALUE_COPIES = 5  # arrays like such values, while `sum_of_not_finite` adds them
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 MERGE_BLOCK = 1 << 18  # elements that a CPU merges at a time; they fit in a core's cache
 
@@ -249,7 +252,7 @@ class _Limits(NamedTuple):
     columns: int
     rows_in_all: int
     keys_in_all: int
-    copied_keys: int  # by calls whose keys are gathered
+    copied_keys: int  # if keys are gathered, or have strides that BLAS does not take
 
     @classmethod
     def of(cls, call: CallShape, block_bytes: int) -> "_Limits":
@@ -261,10 +264,10 @@ class _Limits(NamedTuple):
         columns = min(widest, _MOST_COLUMNS, most_tokens, call.n_keys)
         rows_in_all = max(min(call.n_heads * rows, _ROWS_IN_ALL, most_tokens), rows)
         keys_in_all = copied_keys = max(min(call.kv_heads * columns, _COLUMNS_IN_ALL, most_tokens), columns)
-        if call.is_bundled:
+        if call.is_bundled and call.is_gathered:
             together = min(call.kv_heads * call.n_keys, joined_keys(call.widest_bytes, block_bytes))
             copied_keys = max(keys_in_all, together)
-        return cls(rows, columns, rows_in_all, keys_in_all, copied_keys * call.is_gathered)
+        return cls(rows, columns, rows_in_all, keys_in_all, copied_keys)
 
 
 def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
@@ -325,7 +328,8 @@ def mask_bytes(call: CallShape, rows: int) -> int:
 
 def _carefully(call: CallShape, n_keys: int, block: int) -> int:
     """Bound the additional memory if values are not finite: cleaned copies, and masks of the scores that count."""
-    return n_keys * call.value_width * (call.itemsize + 2) + 2 * block
+    of_values = max(n_keys * (call.itemsize + 2), _VALUE_COPIES * min(n_keys, SOME_KEYS) * call.itemsize)
+    return of_values * call.value_width + 2 * block
 
 
 def _blockwise(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
@@ -333,7 +337,7 @@ def _blockwise(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
     block = call.n_heads * rows * columns * call.itemsize
     queries = 2 * call.n_heads * rows * (call.width + 2 * call.value_width + _VECTORS) * call.itemsize
-    keys = 2 * call.batch * call.kv_heads * columns * (call.width + 2 * call.value_width) * call.itemsize
+    keys = call.batch * call.kv_heads * columns * (3 * call.width + _VALUE_COPIES * call.value_width) * call.itemsize
     mask = 3 * rows * columns * call.is_masked
     mask += max(mask_bytes(call, rows), rows * columns * PAIR_BYTES * call.is_masked)
     return (5 + SCORE_COPIES * changes_scores) * block + queries + keys + mask
@@ -348,6 +352,7 @@ def blockwise_block(block_bytes: int) -> tuple[int, int]:
 def _reference(call: CallShape, changes_scores: bool) -> int:
     scores = call.n_heads * call.n_queries * call.n_keys * call.itemsize
     queries = 2 * call.n_heads * call.n_queries * (call.width + 2 * call.value_width + _VECTORS) * call.itemsize
-    keys = 3 * call.batch * call.kv_heads * call.n_keys * (call.width + call.value_width) * call.itemsize
+    keys = call.batch * call.kv_heads * call.n_keys * (3 * call.width + _VALUE_COPIES * call.value_width)
+    keys *= call.itemsize
     mask = call.n_queries * call.n_keys * 27 * call.is_masked
     return (6 + SCORE_COPIES * changes_scores) * scores + queries + keys + mask

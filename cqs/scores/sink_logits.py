@@ -27,5 +27,5 @@ def checked_sink_logits(logits: Array, problem: AttentionProblem, like: Array) -
     if not broadcasts(shape, heads):
         rule = f"broadcast to (*B, H) = {heads}"
         raise ShapeError.of("sink_logits", rule, f"shape {shape}", "give one logit for each head")
-    wide = xp.astype(xp.broadcast_to(logits, heads), dtype_of(xp, problem.accumulator_dtype))
-    return wide[..., None]
+    wide = xp.astype(logits, dtype_of(xp, problem.accumulator_dtype))  # first, or there is a copy for each batch entry
+    return xp.broadcast_to(wide, heads)[..., None]
