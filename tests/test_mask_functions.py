@@ -28,7 +28,7 @@ from cqs.masks.samples import sample_of
 @pytest.fixture
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out what `bind` tries: some pairs alone, and one more to see whether a function takes tensors."""
-    monkeypatch.setattr("cqs.masks.arbitrary.checked_level", lambda *arguments, **_: arguments[-1])
+    monkeypatch.setattr("cqs.masks.arbitrary.checked_calling", lambda *arguments, **_: arguments[-1])
     monkeypatch.delitem(sys.modules, "torch", raising=False)
 
 
