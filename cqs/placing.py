@@ -4,15 +4,18 @@ from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from cqs.backend import Device
 from cqs.backend.arrays import namespace_of
 from cqs.backend.choosing import chosen_devices, numbered
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
 from cqs.errors import OptionError
 from cqs.kernels import Request, choose_kernel
+from cqs.kernels.numpy_threads import is_blasable
 from cqs.problem import AttentionProblem
 from cqs.schedule import Setting
-from cqs.sources import InputSource, Target, cached_bytes, like_of
+from cqs.sources import ArrayInput, Input, InputSource, Target, cached_bytes, like_of
 
 __all__ = ["Place", "choose_place"]
 
@@ -85,5 +88,11 @@ def choose_place(
     in_place = replace(
         setting, **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
         query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
+        has_strided_keys=_is_strided(source.k) or _is_strided(source.v),
     )  # fmt: skip
     return Place(runner, in_place, memory)
+
+
+def _is_strided(x: Input) -> bool:
+    """Whether an input is a NumPy array that the NumPy kernel cannot multiply in place."""
+    return isinstance(x, ArrayInput) and isinstance(x.array, np.ndarray) and not is_blasable(x.array)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from budgets import MIB, least_named, tracing
+from budgets import MIB, least_named, plans, tracing
 
 import cqs
 from cqs.engines import LocalEngine
@@ -92,3 +92,10 @@ def test_gradients_of_one_padded_entry() -> None:
 def test_a_bias_of_keys_that_are_left_out() -> None:
     options = {"bias": ones(2047, 2048), "return_dbias": True, "mask": KeyLengths(2000), "workers": 1}
     holds(backward(ones(1, 2047, 4), ones(1, 2048, 4), **options))
+
+
+def test_a_soft_cap_needs_no_shares_of_single_heads() -> None:
+    holds(backward(ones(8, 512, 64), ones(8, 8192, 64), softcap=30.0, workers=1), 50)
+    with plans() as chosen:
+        backward(ones(8, 512, 64), ones(8, 8192, 64), softcap=30.0, workers=1)(memory="50 MiB", engine=LocalEngine(2))
+    assert chosen[0].n_tasks == 1

@@ -259,7 +259,7 @@ def test_where_numba_is_broken_the_budget_holds(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("softcap", [20.0, 1e30], ids=["compiled", "left to NumPy"])
 def test_only_a_score_mod_is_planned_with_blocks_of_scores(softcap: float) -> None:
-    x = np.ones((2, 3000, 32), np.float32)
+    x = np.ones((2, 3000, 64), np.float32)
     options = {"engine": cqs.engines.LocalEngine(1), "out": np.empty_like(x), "softcap": softcap}
     plan, with_function = (cqs.plan(x, x, x, score_mod=f, **options) for f in (None, lambda s, b, h, i, j: s))
     assert 3 * plan.footprint.kernel < with_function.footprint.kernel

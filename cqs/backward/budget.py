@@ -30,10 +30,13 @@ class BackwardCandidate(PassCandidate):
         Shape of the bias, if its gradient is requested.
     has_rest : bool
         Whether rounding errors of the log-sum-exps are recovered and used.
+    heads_differ : bool
+        Whether the heads of a batch entry have their own mask or scores.
     """
 
     bias: BiasShape | None = None
     has_rest: bool = False
+    heads_differ: bool = False
 
     def projected_bytes(self) -> int:
         """Return an upper bound of the peak memory: the gradients, tasks in flight, and results that wait."""
@@ -91,13 +94,14 @@ class BackwardCandidate(PassCandidate):
         be a call for one entry, for one head, or for the last block of heads.
         """
         p, setting, n_kv = self.problem, self.setting, call.batch * call.kv_heads
-        shares = (BACKWARD_SHARES - 1) * of_keys // max(n_kv, 1) * call.is_shared
-        if setting.changes_scores or not p.mask.is_shared:
-            threads = max(setting.threads, setting.in_flight)
-            of_entries = of_queries * min(threads, call.batch) // call.batch if call.batch > 1 else 0
-            return shares * min(threads, n_kv) + of_entries
+        threads = max(setting.threads, setting.in_flight)
+        is_by_entry = call.batch > 1 and (setting.changes_scores or not p.mask.is_shared)
+        of_call = 1 if self.heads_differ or self.bias is not None else call.kv_heads if is_by_entry else n_kv
         is_uneven = self.grain.kv_heads is not None and any(n % step for n, step in block_steps(p, self.grain))
-        return shares if n_kv < BACKWARD_SHARES or is_uneven else 0
+        numbers = of_queries * min(threads, call.batch) // call.batch if is_by_entry else 0
+        if call.is_shared and (of_call < BACKWARD_SHARES or is_uneven):
+            numbers += (BACKWARD_SHARES - 1) * of_keys // n_kv * min(threads, n_kv // of_call)
+        return numbers
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""

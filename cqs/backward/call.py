@@ -232,7 +232,7 @@ def attention_backward(
         scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
         shape = BiasShape.of(bias, problem) if is_asked else None
         has_rest = is_coarse(lse)
-        plan = _plan(problem, scheduler, read, shape, has_rest)
+        plan = _plan(problem, scheduler, read, scores, shape, has_rest)
         rest = None
         if has_rest:
             with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
@@ -283,10 +283,16 @@ def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str, ha
 
 
 def _plan(
-    problem: AttentionProblem, scheduler: Scheduler, read: dict[str, Input], bias: BiasShape | None, has_rest: bool
+    problem: AttentionProblem,
+    scheduler: Scheduler,
+    read: dict[str, Input],
+    scores: Scores | None,
+    bias: BiasShape | None,
+    has_rest: bool,
 ) -> Plan:
     """Return the plan; see `fastest_within` and `BackwardCandidate` for the arguments."""
-    make = partial(BackwardCandidate, bias=bias, has_rest=has_rest)
+    heads_differ = any(prod(x.lead[-1:]) > 1 for x in (problem.mask, scores) if x is not None)
+    make = partial(BackwardCandidate, bias=bias, has_rest=has_rest, heads_differ=heads_differ)
     if scheduler.memory is not None:
         return fastest_within(make, problem, scheduler, read).plan()
     if bias is not None:  # each block of heads would return all of a bias that they share, and a strategy makes none

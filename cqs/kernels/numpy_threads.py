@@ -28,7 +28,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats
 
-__all__ = ["Call", "Unit", "attend"]
+__all__ = ["Call", "Unit", "attend", "is_blasable"]
 
 _MOST_KEPT = 512  # blocks of columns that are cached
 
@@ -224,7 +224,7 @@ class _UnitKeys:
         if self.joined:
             return [self.joined[name][:, piece.start : piece.stop] for piece in pieces]
         parts = self._parts(name, pieces)
-        if len(parts) == 1 and parts[0].dtype == self.call.dtype and _is_blasable(parts[0]):
+        if len(parts) == 1 and parts[0].dtype == self.call.dtype and is_blasable(parts[0]):
             return parts
         return [self._gathered(name, parts)]
 
@@ -279,7 +279,7 @@ class _BlockLoader:
         return np.tile(block, (self.q.shape[1], 1))
 
 
-def _is_blasable(matrices: Floats) -> bool:
+def is_blasable(matrices: Floats) -> bool:
     """Whether `matmul` passes matrices `(g, rows, width)` to BLAS without a copy: their rows are contiguous."""
     size, row = matrices.itemsize, matrices.strides[-2]
     is_row = row % size == 0 and matrices.shape[-1] * size <= row < size << 31  # BLAS counts in 32 bits

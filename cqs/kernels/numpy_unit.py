@@ -14,7 +14,6 @@ import numpy.typing as npt
 
 from cqs.kernels.weighted_sum import sum_of_not_finite
 from cqs.partial import log_sum
-from cqs.schedule.scratch import SOME_KEYS
 from cqs.types import Floats
 
 __all__ = ["UnitBuffers", "attend_unit"]
@@ -45,6 +44,7 @@ _LEAST_SUM = 2.0**-8
 
 _ROWS_A_LOOK = 16  # one row in 16 is checked for small weights
 _LOOKED_AT = 1 << 14  # values that are checked at a time
+_SOME_KEYS = 64  # most keys whose values are not finite, that are added at a time
 _ALIKE = 2.0**30  # tiny weights are negligible if all values are between 2^-30 and 2^30
 
 # Factor for values that are so large that their sum would overflow
@@ -200,12 +200,13 @@ def _add_what_is_not_finite(
     out: Floats, weights: Floats, values: Sequence[Floats], visible: npt.NDArray[np.bool_]
 ) -> None:
     """Add infinite and NaN values to the rows that see them, and to no other row."""
-    first, step = 0, max(_LOOKED_AT // max(out.shape[-1], SOME_KEYS), 1)  # rows at a time, to save memory
+    first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
     for piece in values:
+        at_once = min(max(piece.shape[-2] // 4, 1), _SOME_KEYS)  # their copies take no more than those of the piece
         for g, head_values in enumerate(piece):
             keys = np.flatnonzero(~np.isfinite(head_values).all(axis=-1))
-            for n in range(0, len(keys), SOME_KEYS):
-                some_keys = keys[n : n + SOME_KEYS]
+            for n in range(0, len(keys), at_once):
+                some_keys = keys[n : n + at_once]
                 columns = first + some_keys
                 for start in range(0, out.shape[1], step):
                     rows = slice(start, start + step)

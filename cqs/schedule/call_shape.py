@@ -34,7 +34,8 @@ class CallShape:
     itemsize : int
         Bytes of a score.
     is_gathered : bool
-        Whether keys and values are copied for a block, because they come from several groups or need another dtype.
+        Whether keys and values are copied for a block, since they come from several groups, or need another dtype or
+        other strides.
     is_masked : bool
         Whether the mask hides anything.
     is_bundled : bool

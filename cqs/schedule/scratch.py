@@ -25,7 +25,6 @@ __all__ = [
     "PAGE_KEYS",
     "PAIR_BYTES",
     "PANEL",
-    "SOME_KEYS",
     "TILE_KEYS",
     "TILE_WIDTH",
     "NumbaBlock",
@@ -68,8 +67,7 @@ PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
-SOME_KEYS = 64  # keys whose values are not finite, that the NumPy kernel adds at a time
-_VALUE_COPIES = 5  # arrays like such values, while `sum_of_not_finite` adds them
+_VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the NumPy kernel gives it a quarter of them
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 MERGE_BLOCK = 1 << 18  # elements that a CPU merges at a time; they fit in a core's cache
 
@@ -252,7 +250,7 @@ class _Limits(NamedTuple):
     columns: int
     rows_in_all: int
     keys_in_all: int
-    copied_keys: int  # if keys are gathered, or have strides that BLAS does not take
+    copied_keys: int  # by calls whose keys are gathered
 
     @classmethod
     def of(cls, call: CallShape, block_bytes: int) -> "_Limits":
@@ -264,10 +262,10 @@ class _Limits(NamedTuple):
         columns = min(widest, _MOST_COLUMNS, most_tokens, call.n_keys)
         rows_in_all = max(min(call.n_heads * rows, _ROWS_IN_ALL, most_tokens), rows)
         keys_in_all = copied_keys = max(min(call.kv_heads * columns, _COLUMNS_IN_ALL, most_tokens), columns)
-        if call.is_bundled and call.is_gathered:
+        if call.is_bundled:
             together = min(call.kv_heads * call.n_keys, joined_keys(call.widest_bytes, block_bytes))
             copied_keys = max(keys_in_all, together)
-        return cls(rows, columns, rows_in_all, keys_in_all, copied_keys)
+        return cls(rows, columns, rows_in_all, keys_in_all, copied_keys * call.is_gathered)
 
 
 def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
@@ -328,7 +326,7 @@ def mask_bytes(call: CallShape, rows: int) -> int:
 
 def _carefully(call: CallShape, n_keys: int, block: int) -> int:
     """Bound the additional memory if values are not finite: cleaned copies, and masks of the scores that count."""
-    of_values = max(n_keys * (call.itemsize + 2), _VALUE_COPIES * min(n_keys, SOME_KEYS) * call.itemsize)
+    of_values = max(n_keys * (call.itemsize + 2), _VALUE_COPIES * call.itemsize)
     return of_values * call.value_width + 2 * block
 
 

@@ -83,6 +83,8 @@ class Setting:
         Number of tasks that an executor computes at the same time; 0 without an executor.
     is_staged : bool
         Whether inputs are read into memory, for example from a file, rather than viewed in place.
+    has_strided_keys : bool
+        Whether keys or values are NumPy arrays with strides that BLAS does not take, so that blocks of them are copied.
     output : {"new", "given", "written"}
         Whether the call allocates the output, is given an array for it, or writes rows out as they are completed.
     output_dtype : str or None
@@ -122,6 +124,7 @@ class Setting:
     in_flight: int = field(default_factory=available_cpus)
     executor_workers: int = 0
     is_staged: bool = False
+    has_strided_keys: bool = False
     output: Literal["new", "given", "written"] = "new"
     output_dtype: str | None = None
     keeps_lse: bool = True
