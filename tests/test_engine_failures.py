@@ -1,5 +1,6 @@
 """Failures in a run are raised to the caller, and no threads or limits are left behind."""
 
+import pickle
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -137,3 +138,12 @@ def test_no_task_of_a_thread_pool_runs_after_its_call_has_failed() -> None:
             cqs.attention(x, x, x, workers=2, strategy="ring", engine=pool, score_mod=slow)
         assert n_running == [0]
     assert sum(blocks) < 40_000**2 / 10  # the other task was stopped
+
+
+def test_a_pool_of_threads_may_pickle_its_tasks() -> None:
+    class Pickling(ThreadPoolExecutor):
+        def submit(self, *call: Any) -> Any:
+            return super().submit(*pickle.loads(pickle.dumps(call)))
+
+    with Pickling(2) as pool:
+        assert output("many small tasks", pool) == on_one_thread("many small tasks")

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
@@ -156,8 +156,7 @@ class ExecutorEngine:
         arrays, so they are also stopped, and waited for.
         """
         pending: deque[Future[TaskResult]] = deque()
-        emit = worker.emit
-        stop = threading.Event() if isinstance(self.executor, ThreadPoolExecutor) else None
+        emit, stop = worker.emit, _LocalEvent()
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
@@ -182,8 +181,8 @@ class ExecutorEngine:
                 pass_on()
         finally:
             running = [future for future in pending if not future.cancel()]
-            if stop is not None:
-                stop.set()
+            stop.set()
+            if isinstance(self.executor, ThreadPoolExecutor):
                 wait(running)
 
     def _most_in_flight(self, setting: Setting) -> int:
@@ -191,16 +190,21 @@ class ExecutorEngine:
         return max(in_flight, 2 * _n_workers(self.executor)) if self._may_grow and setting.memory is None else in_flight
 
 
-def _run_on_own_threads(
-    caller: int, stop: threading.Event | None, worker: Worker, task: Task, threads: int
-) -> TaskResult:
+class _LocalEvent(threading.Event):
+    """An event that can be sent to another process, where it is never set."""
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return type(self), ()
+
+
+def _run_on_own_threads(caller: int, stop: threading.Event, worker: Worker, task: Task, threads: int) -> TaskResult:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
     After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
     """
     if os.getpid() != caller:
         limit_torch(threads)
-    with nullcontext() if stop is None else stopped_by(stop):
+    with stopped_by(stop):
         return worker.run(task, threads)
 
 
