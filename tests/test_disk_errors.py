@@ -2,6 +2,8 @@
 
 import errno
 import os
+import pickle
+import shutil
 import subprocess
 import sys
 import threading
@@ -271,3 +273,12 @@ def test_a_zarr_input_that_is_replaced_by_an_older_array_is_noticed(files: list[
     (tmp_path / "warm.zarr").rename(tmp_path / "v.zarr")
     with pytest.raises(SourceError, match=r"changed while it was read: .*v\.zarr was replaced"):
         values.read(None, 10, 20)
+
+
+def test_another_machine_may_have_a_copy_of_a_zarr_input(files: list[Path], tmp_path: Path) -> None:
+    shutil.copytree(tmp_path / "warm.zarr", tmp_path / "copy.zarr")
+    os.utime(tmp_path / "warm.zarr")  # as if an attribute was set since
+    sent = pickle.dumps(cqs.sources.open_input("v", tmp_path / "warm.zarr"))
+    (tmp_path / "warm.zarr").rename(tmp_path / "original.zarr")
+    (tmp_path / "copy.zarr").rename(tmp_path / "warm.zarr")
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 400), X)

@@ -4,6 +4,7 @@ import io
 import multiprocessing
 import os
 import pickle
+import shutil
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -224,3 +225,14 @@ def test_processes_do_not_read_a_file_whose_writes_they_may_miss(
         file["x"] = X
     with h5py.File(tmp_path / "x.h5", "r+") as file, pytest.raises(SourceError, match=r"open for writing; .*mode 'r'"):
         cqs.attention(X, X, file["x"], workers=7, engine=processes)
+
+
+def test_another_process_opens_a_file_once_and_takes_a_copy_of_it(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["x"] = X
+    with h5py.File(tmp_path / "x.h5", "r") as file:
+        sent = pickle.dumps(SliceInput.of(file["x"], "v"))
+    shutil.copy2(tmp_path / "x.h5", tmp_path / "copy.h5").replace(tmp_path / "x.h5")
+    first, second = pickle.loads(sent), pickle.loads(sent)
+    np.testing.assert_array_equal(first.read(None, 0, 50), X)
+    assert first._opened.array is second._opened.array  # and with it the chunks that were decompressed

@@ -136,7 +136,8 @@ def attention_map(
     )  # fmt: skip
     bias = with_numbers(bias, numbers)
     with ExitStack() as stack:
-        inputs = {name: stack.enter_context(closing(open_input(name, x))) for name, x in (("q", q), ("k", k))}
+        given = {"q": q, "k": lent(k) if k is q else k}
+        inputs = {name: stack.enter_context(closing(open_input(name, x))) for name, x in given.items()}
         problem = AttentionProblem.of(inputs["q"], inputs["k"], inputs["k"], **rule)
         like, xp = like_of(inputs["q"]), namespace_of(**{name: like_of(x) for name, x in inputs.items()})
         stack.enter_context(arrays_device(like))

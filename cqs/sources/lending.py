@@ -13,7 +13,8 @@ __all__ = ["lent"]
 
 def lent(x: Any) -> Any:
     """Return an argument for an inner call, which must not close the caller's `Input` while the outer call reads it."""
-    return _Lent(x) if isinstance(x, Input) and not isinstance(x, ArrayInput | SliceInput) else x
+    is_never_closed = isinstance(x, ArrayInput | SliceInput)  # and plans look at their arrays
+    return _Lent(x) if isinstance(x, Input) and not is_never_closed else x
 
 
 class _Lent:

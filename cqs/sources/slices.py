@@ -1,6 +1,7 @@
 """Arrays on disk of other libraries: any object with `shape`, `dtype` and slicing, such as an h5py dataset."""
 
 import os
+import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from array_api_compat import is_dask_array
 from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
-from cqs.sources.files import Stamp
+from cqs.sources.files import Stamp, changed_error
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
@@ -24,6 +25,10 @@ __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "dataset_of", "file_of",
 
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
 _INDEX_BYTES, _MOST_INDEX_BYTES = 200, 9 << 20  # that HDF5 was measured to keep for each chunk, and for all
+
+_MOST_OPEN = 8
+_still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
+_opening = threading.Lock()
 
 
 def is_sliceable(x: object) -> bool:
@@ -169,8 +174,7 @@ class SliceInput(OnDisk):
         """Check that a slice has the shape and the dtype that the array promises."""
         n_rows = rows.shape[-2] if rows.ndim > 1 else 0
         if n_rows != stop - start:
-            change = f"of {stop - start} rows {n_rows} are there"
-            raise SourceError(f"`{self.name}` changed while it was read: {change}; run again when it is complete")
+            raise changed_error(f"`{self.name}`", f"of {stop - start} rows {n_rows} are there")
         due = shape_read(bounds_of(self.shape, index, start, stop), index)
         if rows.shape != due or rows.dtype != self.dtype:
             got = f"{rows.shape} of {rows.dtype} where its `shape` and `dtype` promise {due} of {self.dtype}"
@@ -184,18 +188,13 @@ class SliceInput(OnDisk):
         if place is None:
             return type(self), (self.array, self.name)
         path, dataset = place
-        if self.array.file.mode != "r":  # what was written may not be in the file yet
-            raise _unreadable(self.name, f"{path} is open for writing")
-        return _Elsewhere, (os.path.abspath(path), dataset, self.name, self._stamp, tuple(self.shape), self.dtype)
+        described = self.name, self._stamp, tuple(self.shape), self.dtype, self.array.file.mode != "r"
+        return _Elsewhere, (os.path.abspath(path), dataset, *described)
 
 
 @dataclass(frozen=True)
 class _Elsewhere:
-    """A dataset that was sent to this process. It is opened by `read`, since an error while unpickling would end it.
-
-    It is open no longer than this object lives. HDF5 shares its caches among all who have a file open, so a later call
-    would get the old numbers of a file that has changed.
-    """
+    """A dataset that was sent to this process. It is opened by `read`, since an error while unpickling would end it."""
 
     path: str
     dataset: str
@@ -203,6 +202,7 @@ class _Elsewhere:
     stamp: Stamp | None
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
+    is_writable: bool
 
     is_staged: bool = field(default=True, init=False)
 
@@ -211,25 +211,45 @@ class _Elsewhere:
         return self._opened.read(lead, start, stop)
 
     def close(self) -> None:
-        """Close the file, unless it is being read."""
-        self.__dict__.pop("_opened", None)
+        """Do nothing: the file stays open for the next task."""
 
     @lazy_property
     def _opened(self) -> SliceInput:
-        import h5py
-
+        if self.is_writable:  # what was written may not be in the file yet
+            raise _unreadable(self.name, f"{self.path} is open for writing", ", and give another file as `out`")
         try:
-            try:
-                file = h5py.File(self.path, "r", locking=False)  # a lock could outlast the call
-            except OSError:  # a forked process has the file open already, with a lock
-                file = h5py.File(self.path, "r")
-            array = file[self.dataset]
+            current = Stamp.of(self.path)
+            array = _reopened(self.path, self.dataset, current)
         except (OSError, KeyError) as error:
             raise _unreadable(self.name, str(error)) from error
-        current = Stamp.of(self.path)
-        if self.stamp is not None and current != self.stamp:
+        if self.stamp is not None and current[:2] != self.stamp[:2]:  # another machine may have a copy
             raise _changed(self.name, self.path, self.stamp.difference(current))
         return SliceInput(array, self.name, current)
+
+
+def _reopened(path: str, dataset: str, stamp: Stamp) -> Any:
+    """Open a dataset in another process, or return it if it is still open, with the chunks that HDF5 has kept.
+
+    HDF5 shares its caches among all who have a file open, so files that have changed are closed first.
+    """
+    import h5py
+
+    with _opening:
+        for place, array in list(_still_open.items()):
+            if _stamp_of(array) != place[2]:
+                _still_open.pop(place).file.close()
+        if (path, dataset, stamp) in _still_open:
+            return _still_open[path, dataset, stamp]
+        try:
+            file = h5py.File(path, "r", locking=False)  # a lock would last as long as this process
+        except OSError:  # a forked process has the file open already, with a lock
+            file = h5py.File(path, "r")
+        array = file[dataset]
+        if not array.is_virtual:  # whose stamp does not show changes of its sources
+            _still_open[path, dataset, stamp] = array
+        if len(_still_open) > _MOST_OPEN:
+            del _still_open[next(iter(_still_open))]
+        return array
 
 
 def _may_be_in_memory(array: Any) -> bool:
@@ -250,12 +270,12 @@ def cached_bytes(opened: Iterable[object]) -> int:
 
 
 def _changed(name: str, path: str, change: str) -> SourceError:
-    return SourceError(f"`{name}` changed while it was read: {path}: {change}; run again when it is complete")
+    return changed_error(f"`{name}`", f"{path}: {change}")
 
 
-def _unreadable(name: str, reason: str) -> SourceError:
+def _unreadable(name: str, reason: str, more: str = "") -> SourceError:
     remedy = "open a file on a disk that all processes see, with mode 'r'"
-    return SourceError(f"`{name}` cannot be read in another process: {reason}; {remedy}")
+    return SourceError(f"`{name}` cannot be read in another process: {reason}; {remedy}{more}")
 
 
 @dataclass(frozen=True, slots=True, eq=False)

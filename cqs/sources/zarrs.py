@@ -155,7 +155,7 @@ class ZarrInput(OnDisk):
     array: Any
     name: str
     layout: Layout
-    _first: list["_State"] = field(default_factory=list)
+    _before: list["_Before"] = field(default_factory=list)
 
     is_staged: bool = field(default=True, init=False)
 
@@ -265,23 +265,23 @@ class ZarrInput(OnDisk):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
-        return type(self), (_to_send(self.array, self.name), self.name, self.layout, self._first)
+        before = [x._replace(directory=None) for x in self._before]  # another machine may have a copy
+        return type(self), (_to_send(self.array, self.name), self.name, self.layout, before)
 
     def _since(self) -> None:
         directory = directory_of(self.array)
-        if not self._first and directory is not None:
-            self._first.append(_State(max(_mtimes(directory), default=0), _stamp(directory)))
+        if not self._before and directory is not None:
+            self._before.append(_Before(max(_mtimes(directory), default=0), _stamp(directory)))
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
         directory = directory_of(self.array)
         if directory is None:
             return
-        now, (newest, first) = _stamp(directory), self._first[0]
+        now, (newest, then) = _stamp(directory), self._before[0]
         if now is None:
             reason = f"there is no {directory} on {platform.node()}"
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
-        # setting attributes changes the time, and some file systems do not keep the numbers of inodes
-        if first is not None and now.inode != first.inode and now.mtime_ns != first.mtime_ns:
+        if then is not None and _is_replaced(then, now):
             raise changed_error(f"`{self.name}`", f"{directory} was replaced")
         numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
         for place in product(*numbers):
@@ -296,11 +296,16 @@ class ZarrInput(OnDisk):
                 raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
 
 
-class _State(NamedTuple):
-    """The latest time at which a file of an array was changed, and the stamp of its directory if it exists."""
+class _Before(NamedTuple):
+    """An array before it is read: when a file of it was last changed, and the stamp of its directory, if known."""
 
     newest_ns: int
     directory: Stamp | None
+
+
+def _is_replaced(then: Stamp, now: Stamp) -> bool:
+    """Whether a directory is another one. Setting attributes makes it newer, and inodes may be reused or made up."""
+    return now.mtime_ns < then.mtime_ns or (now.mtime_ns > then.mtime_ns and now.inode != then.inode)
 
 
 def _stamp(directory: Path) -> Stamp | None:
