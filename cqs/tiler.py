@@ -25,6 +25,7 @@ from cqs.worker import TaskResult
 __all__ = ["Tiler"]
 
 _BROUGHT_BYTES = 64 << 20  # most bytes of complete rows copied back from a device at a time
+_LEAST_BROUGHT_BYTES = 1 << 20  # small enough to be covered by `Footprint.objects`
 
 
 class Tiler:
@@ -188,7 +189,7 @@ class Tiler:
         if not is_numpy(self._xp) or is_numpy(namespace_of(lse=partial.lse)):
             self._finish(task, rows, partial, spilled)
             return
-        step = max(_BROUGHT_BYTES // max(prod(partial.out.shape) // max(len(rows), 1) * 8, 1), 1)
+        step = max(_brought_bytes(self._plan) // max(prod(partial.out.shape) // max(len(rows), 1) * 8, 1), 1)
         for first in range(0, len(rows), step):
             part = slice(first, min(first + step, len(rows)))
             piece = partial.at(..., part)
@@ -271,6 +272,14 @@ class Tiler:
                 rule = f"have the accumulator's type, {dtype}, in the result for {strip.tiles[0]}"
                 remedy = "partial results are kept in `problem.accumulator_dtype`, whatever the inputs' type"
                 raise DTypeError.of(name, rule, dtype_name(array), remedy)
+
+
+def _brought_bytes(plan: Plan) -> int:
+    """Return the bytes to copy back at a time. They are first copied on the device, where no kernel runs meanwhile."""
+    if plan.setting.memory is None:
+        return _BROUGHT_BYTES
+    footprint = plan.footprint
+    return min(max(plan.setting.memory - footprint.total + footprint.kernel, _LEAST_BROUGHT_BYTES), _BROUGHT_BYTES)
 
 
 def _add_sinks(xp: Namespace, partial: Partial, logits: Array) -> None:

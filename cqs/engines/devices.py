@@ -154,11 +154,12 @@ def _returned(results: Iterator[TaskResult], session: Session, dtype: DType) -> 
     """Yield results in host memory, with outputs of the given dtype. Each is downloaded while the next is computed."""
     previous: _Return | None = None
     for result in results:
-        returning = _Return.of(result, session, dtype)
+        # first free the previous one, since a download may copy its result on the device
+        arrived = [] if previous is None else [previous.result()]
+        previous = _Return.of(result, session, dtype)
         del result
-        if previous is not None:
-            yield previous.result()
-        previous = returning
+        if arrived:
+            yield arrived.pop()
     if previous is not None:
         yield previous.result()
 

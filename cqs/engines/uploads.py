@@ -17,6 +17,8 @@ from cqs.types import Array
 
 __all__ = ["DeviceSource", "Uploads"]
 
+_SMALL_TOKEN, _MANY_TOKENS = 32 << 10, 64  # bytes, and tokens of a group, for which a spare token hardly matters
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeviceSource:
@@ -69,7 +71,8 @@ class Uploads:
         `take` is waiting.
     limits : SlotBytes
         Maximum number of bytes in all slots for keys, and in all slots for queries. Padding does not count: slots are
-        rounded up to whole blocks, and have room for one more token, so that they also fit a slightly longer group.
+        rounded up to whole blocks, and have room for one more token, so that they also fit a slightly longer group,
+        unless there are few tokens of many heads.
         Only a copy that `take` is waiting for may exceed a limit. With one common limit, queries, which are released
         soon, would use it up, and the keys of the next task would have to wait.
     emit : function, optional
@@ -214,7 +217,8 @@ class Uploads:
             return None
         if not has_room:
             self._drop_spare()
-        slot = self._new_slot(size + a_token, must)
+        is_small = a_token <= max(_SMALL_TOKEN, n_bytes // _MANY_TOKENS)
+        slot = self._new_slot(size + a_token * is_small, must)
         if slot is None:
             return None
         self._slot_bytes[kind] += n_bytes
