@@ -53,8 +53,8 @@ def attention(
         Queries, keys and values. The head axis comes before the token axis; `jax.nn.dot_product_attention` has them the
         other way round.
     workers, memory, is_causal, scale, softcap, strategy
-        As in `cqs.attention`. `memory` is the limit for each of the two passes. The values are fixed when the function
-        is traced.
+        As in `cqs.attention`. `memory` is the limit for each of the two passes. It does not count the float32
+        output that is saved for the gradients of 16-bit arrays. The values are fixed when the function is traced.
     mask : Mask, or array of bool that broadcasts to `(*B, H, T, S)`
         Which keys each query sees. An array may be traced, and combined with other masks, as in
         `SlidingWindow(512) & array`, or with `is_causal`. Other masks are fixed when the function is traced, but a
@@ -314,11 +314,11 @@ def _gradients(
     joined = _joined(options, arrays)
     sinks = joined.pop("sink_logits")
     asks_bias = "bias" in differentiated or "table" in differentiated
-    gradients = attention_backward(dout, q, k, v, out, lse, dlse=dlse, **joined, return_dbias=asks_bias)
-    named = dict(zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False))
-    if "sink_logits" in differentiated:
+    named = {}
+    if "sink_logits" in differentiated:  # first, while the other gradients take no memory
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse)
-    return named
+    gradients = attention_backward(dout, q, k, v, out, lse, dlse=dlse, **joined, return_dbias=asks_bias)
+    return named | dict(zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False))
 
 
 def _joined(options: dict[str, Any], arrays: dict[str, Array]) -> dict[str, Any]:

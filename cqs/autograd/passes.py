@@ -83,10 +83,10 @@ def backward(
     score_mod: Any = all_options.get("score_mod")  # operators have none
     if leaves_of(score_mod):  # with leaves of its own, which get the gradients of this pass
         all_options["score_mod"] = score_mod = replace(score_mod, function=score_mod.function.anew())
+    of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse) if asks_sinks else None  # while memory is free
     gradients: tuple[Array, ...] = attention_backward(
         dout, q, k, v, out, lse, dlse=dlse, return_dbias=asks_bias, **all_options
     )
-    of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse) if asks_sinks else None
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)
 

@@ -11,7 +11,7 @@ from cqs.kernels.recomputed_weights import unseeing
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.schedule.task import even_cuts
-from cqs.types import Array
+from cqs.types import Array, Namespace
 
 __all__ = ["sink_logits_backward"]
 
@@ -67,22 +67,33 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
         check_dlse(dlse, lse)
     wide = dtype_of(xp, dtype_name(lse))
     with arrays_device(lse), plain_arithmetic():
-        logits = xp.astype(sink_logits, wide, copy=False)[..., None]
-        of_rows = unseeing(xp, lse)
-        of_heads = xp.zeros(tuple(lse.shape[:-1]), dtype=wide, device=lse.device)
-        a_row = max(prod(of_heads.shape) * out.shape[-1], 1)
-        for rows in even_cuts(lse.shape[-1], max(MERGE_BLOCK // a_row, 1)):  # to limit temporary arrays
-            block = (..., slice(rows.start, rows.stop))
-            block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
-            # outputs of 0 add nothing, whatever their gradients: rows that see no key may have NaN there
-            delta = row_dots(xp.where(block_out == 0, xp.zeros_like(block_out), block_dout), block_out, wide)
-            delta = delta if dlse is None else delta - defined_dlse(xp, dlse[block], lse[block])
-            of_heads -= xp.sum(xp.exp(logits - of_rows[block]) * delta, axis=-1)
+        logits = xp.broadcast_to(xp.astype(sink_logits, wide, copy=False), tuple(lse.shape[:-1]))
+        of_heads = _of_heads(xp, dout, out, lse, logits[..., None], dlse)
         n_more = of_heads.ndim - sink_logits.ndim
         shape = (1,) * n_more + tuple(sink_logits.shape)
         summed = tuple(i for i, n in enumerate(shape) if n == 1)
         gradient = xp.sum(of_heads, axis=summed, keepdims=True) if summed else of_heads
         return xp.astype(xp.reshape(gradient, tuple(sink_logits.shape)), sink_logits.dtype, copy=False)
+
+
+def _of_heads(xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None) -> Array:
+    """Return the gradient for each head, `(*B, H)`. Temporary arrays are those of some rows of some heads."""
+    heads, wide = tuple(lse.shape[:-1]), dtype_of(xp, dtype_name(lse))
+    a_row = max(prod(heads) * out.shape[-1], 1)
+    if a_row > MERGE_BLOCK and max(heads) > 1:
+        axis, middle = heads.index(max(heads)), max(heads) // 2
+        halves = ((*[slice(None)] * axis, half, ...) for half in (slice(0, middle), slice(middle, None)))
+        parts = [_of_heads(xp, dout[i], out[i], lse[i], logits[i], None if dlse is None else dlse[i]) for i in halves]
+        return xp.concat(parts, axis=axis)
+    of_heads = xp.zeros(heads, dtype=wide, device=lse.device)
+    for rows in even_cuts(lse.shape[-1], max(MERGE_BLOCK // a_row, 1)):
+        block = (..., slice(rows.start, rows.stop))
+        block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
+        # outputs of 0 add nothing, whatever their gradients: rows that see no key may have NaN there
+        delta = row_dots(xp.where(block_out == 0, xp.zeros_like(block_out), block_dout), block_out, wide)
+        delta = delta if dlse is None else delta - defined_dlse(xp, dlse[block], lse[block])
+        of_heads -= xp.sum(xp.exp(logits - unseeing(xp, lse[block])) * delta, axis=-1)
+    return of_heads
 
 
 def _check(dout: Array, out: Array, lse: Array, sink_logits: Array) -> None:
