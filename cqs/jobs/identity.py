@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from math import prod
@@ -24,6 +25,7 @@ __all__ = ["contents_of", "differences", "file_of", "identity_of", "words_of"]
 
 _MOST_NUMBERS = 64  # longest list that is stored in full; longer ones are stored as a hash
 _NUMBERS_AT_ONCE, _LEAST_OF_A_HEAD = 1 << 14, 64  # of short heads, each of which also takes memory for its hash
+_A_HEAD = 1000  # bytes for the hash of a head, while it is made or waits for those before it
 _ROWS = 100  # rows that show whether a file was written through a memory map
 _HASH = "sha256"
 
@@ -74,19 +76,20 @@ def words_of(value: Any) -> str:
     return "none" if value is None else str(value)
 
 
-def contents_of(x: Input) -> str:
+def contents_of(x: Input, room: int = sys.maxsize) -> str:
     """Return a SHA-256 hash of an input's numbers, which are read once, in small parts. O(N D), about 1 GB/s.
 
     Each head is hashed separately, and the result is a hash of these hashes. So heads can be read in the order in which
-    the file stores them.
+    the file stores them. Parts and hashes take about `room` bytes at most, even if chunks are then read again.
     """
     total, n_hashed, waiting = hashlib.sha256(), 0, dict[int, bytes]()
-    for box, tokens in _walk(x):
+    for box, tokens in _walk(x, room):
         hashers = {place: hashlib.sha256() for place in np.ndindex(*(i.stop - i.start for i in box))}
         for start, stop in tokens:
             block = x.read(box, start, stop)
             for place, hasher in hashers.items():
                 _add(hasher, block[place])
+            del block  # free it before the next one is read
         numbers = np.ravel_multi_index(tuple(np.mgrid[box]), x.shape[:-2]).ravel().tolist()
         waiting.update(zip(numbers, (hasher.digest() for hasher in hashers.values()), strict=True))
         while n_hashed in waiting:
@@ -113,23 +116,25 @@ def _hash_of_some_rows(x: Input) -> str:
     return hasher.hexdigest()
 
 
-def _walk(x: Input) -> Iterator[tuple[tuple[slice, ...], Iterable[tuple[int, int]]]]:
+def _walk(x: Input, room: int) -> Iterator[tuple[tuple[slice, ...], Iterable[tuple[int, int]]]]:
     """Yield boxes of heads of an input, each with the parts in which its tokens are read.
 
-    Parts are whole chunks if the input is chunked, otherwise parts of single heads, or some short heads. They are as
-    small as those that are read for tasks, which the memory budget counts.
+    Parts are whole chunks if the input is chunked, otherwise parts of single heads, or some short heads. They are
+    smaller if they would take more than half of `room`; the other half is for hashes.
     """
     *heads, n_tokens, width = x.shape
     chunks = x.layout.read_box if isinstance(x, ZarrInput) else getattr(x, "chunk", None)
     n_short = _NUMBERS_AT_ONCE // max(n_tokens * width, _LEAST_OF_A_HEAD)
     sizes = grown([1] * len(heads), heads, n_short) if chunks is None else chunks[: len(heads)]
+    a_token = max(width * np.dtype(x.dtype).itemsize, 1)
+    most_heads = room // 2 // max(a_token, _A_HEAD)
+    if prod(heads) > most_heads:  # take them in order, so that no hashes wait
+        sizes = grown([1] * len(heads), heads, min(prod(sizes), most_heads))
+    step = next(steps(0, max(n_tokens, 1), width))[1] if chunks is None else chunks[-2]
+    step = max(min(step, room // 2 // (max(prod(map(min, sizes, heads)), 1) * a_token)), 1)
     for place in np.ndindex(*(-(-n // size) for n, size in zip(heads, sizes, strict=True))):
         box = tuple(slice(i * n, min((i + 1) * n, length)) for i, n, length in zip(place, sizes, heads, strict=True))
-        if chunks is None:
-            yield box, steps(0, n_tokens, width)
-        else:
-            step = max(chunks[-2], 1)  # 0 without tokens
-            yield box, ((i, min(i + step, n_tokens)) for i in range(0, n_tokens, step))
+        yield box, ((i, min(i + step, n_tokens)) for i in range(0, n_tokens, step))
 
 
 def _value(name: str, value: Any, reads: bool) -> Any:

@@ -1,5 +1,6 @@
 """A job: a call that saves the results of its tasks, so that the same call can continue from there."""
 
+import sys
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -128,7 +129,7 @@ class Job:
         """
         n_missing, earlier = len(self.missing(range(len(plan)))), self.manifest
         self.directory.check_room(plan.traffic.results * n_missing // max(len(plan), 1) if plan.is_counted else 0)
-        inputs = {name: self._contents(name, earlier.inputs[name] if earlier else {}) for name in _INPUTS}
+        inputs = {name: self._contents(name, earlier.inputs[name] if earlier else {}, plan.setting) for name in _INPUTS}
         manifest = Manifest(self.identity, inputs, len(plan), plan.setting.kernel, plan.cut)
         begun = self.directory.create(earlier or manifest)
         job = replace(self, manifest=begun)
@@ -146,13 +147,14 @@ class Job:
         done = self.directory.done(self.manifest)
         return array("q", (i for i in tasks if not done[i]))
 
-    def _contents(self, name: str, earlier: dict[str, Any]) -> dict[str, Any]:
+    def _contents(self, name: str, earlier: dict[str, Any], setting: Setting) -> dict[str, Any]:
         """Return the hash and the file's fingerprint of an input. An unchanged file is not read again."""
         x = getattr(self.source, name)
         file = file_of(x)
         if file is not None and earlier.get("file") == file:
             return earlier
-        return {"sha256": contents_of(x), "file": file}
+        memory = sys.maxsize if setting.memory is None or setting.devices else setting.memory
+        return {"sha256": contents_of(x, memory - setting.read_bytes - setting.cached_bytes), "file": file}
 
     def _check_identity(self) -> None:
         begun = self.identity if self.manifest is None else self.manifest.identity

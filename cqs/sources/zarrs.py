@@ -42,6 +42,7 @@ _AT_ONCE, _MOST_AT_ONCE = 512 << 10, 4  # most bytes, and number, of small chunk
 A_CHUNK = 24_000  # bytes of Python objects for each chunk that is read or written
 A_FILE = io.DEFAULT_BUFFER_SIZE  # buffer of a file that is written, or read in parts; 128 KiB since Python 3.14
 _INDEX_BYTES = 100  # bytes of the index for each chunk of a shard
+_INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is decoded as a whole
 # Peak memory of reading a chunk, and of writing part of one, as multiples of its size. The figures are measured, and
 # tests check them. A chunk exists as stored, decoded, copied for modification, and encoded again. Codecs such as gzip
 # double their buffers. Zarr's threads release a chunk only after the next one has been started.
@@ -109,6 +110,8 @@ def layout_of(array: Any) -> Layout:
     n_inner = prod(files) // max(prod(chunks), 1)
     reads, writes = _multiples(array)
     objects = (A_CHUNK + A_FILE * (shards is not None)) * max(prod(box) // max(prod(unit), 1), 1)
+    innermost = _innermost(array.metadata, chunks)
+    objects += _INNER_BYTES * (prod(box) // max(prod(innermost), 1)) * (unit != innermost)
     return Layout(
         files,
         unit,
@@ -117,6 +120,12 @@ def layout_of(array: Any) -> Layout:
         reads * prod(box) * itemsize + objects + _INDEX_BYTES * n_inner,
         writes * prod(files) * itemsize + A_CHUNK * n_inner + A_FILE,
     )
+
+
+def _innermost(coded: Any, chunks: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the shape of the smallest chunks. Zarr does not tell it if shards are compressed as a whole, or nested."""
+    sharding = next((codec for codec in getattr(coded, "codecs", ()) if hasattr(codec, "chunk_shape")), None)
+    return chunks if sharding is None else _innermost(sharding, tuple(sharding.chunk_shape))
 
 
 def _multiples(array: Any) -> tuple[int, int]:
