@@ -89,3 +89,10 @@ def test_a_compressed_shard_of_tiny_chunks(tmp_path: Path) -> None:
     codecs = {"serializer": zarr.codecs.ShardingCodec(chunk_shape=(1, 1, 8)), "compressors": zarr.codecs.ZstdCodec()}
     k = open_input("k", zarr.create_array(tmp_path, data=ones((1, 256, 8)), chunks=(1, 256, 8), **codecs))
     assert peak_of(partial(k.read, None, 0, 256)) <= k.read_bytes + 256 * 8 * 4
+
+
+def test_chunks_that_span_the_batch_are_hashed_in_few_reads_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    x, met, read = Computed(ones((64, 16, 2, 4)), (64, 1, 2, 4)), [], Computed.__getitem__
+    monkeypatch.setattr(Computed, "__getitem__", lambda x, index: met.extend(range(16)[index[1]]) or read(x, index))
+    assert contents_of(open_input("k", x), MIB) == contents_of(ArrayInput(ones(x.shape)))
+    assert len(met) <= 2 * 16

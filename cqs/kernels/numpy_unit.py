@@ -44,7 +44,7 @@ _LEAST_SUM = 2.0**-8
 
 _ROWS_A_LOOK = 16  # one row in 16 is checked for small weights
 _LOOKED_AT = 1 << 14  # values that are checked at a time
-_SOME_KEYS = 64  # most keys whose values are not finite, that are added at a time
+_SOME_KEYS, _FEW_VALUES = 64, 1024  # most keys whose values are not finite that are added at a time; numbers
 _ALIKE = 2.0**30  # tiny weights are negligible if all values are between 2^-30 and 2^30
 
 # Factor for values that are so large that their sum would overflow
@@ -202,7 +202,8 @@ def _add_what_is_not_finite(
     """Add infinite and NaN values to the rows that see them, and to no other row."""
     first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
     for piece in values:
-        at_once = min(max(piece.shape[-2] // 4, 1), _SOME_KEYS)  # their copies take no more than those of the piece
+        # the copies of so many keys take no more than those of the piece, or very little
+        at_once = min(max(piece.shape[-2] // 4, _FEW_VALUES // piece.shape[-1], 1), _SOME_KEYS)
         for g, head_values in enumerate(piece):
             keys = np.flatnonzero(~np.isfinite(head_values).all(axis=-1))
             for n in range(0, len(keys), at_once):
