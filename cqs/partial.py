@@ -207,7 +207,7 @@ def merge_weights(xp: Namespace, a: LogSum, b: LogSum) -> tuple[Array, Array, Lo
     # at ties, `maximum` and `minimum` would give each side half of the derivative
     is_a_larger = above_a > above_b
     rest = xp.where(is_a_larger, above_a, above_b)
-    rest = xp.maximum(rest, xp.full_like(top, limits.min * limits.eps / 4))  # finite, and below any rest
+    rest = xp.where(rest == -xp.inf, xp.zeros_like(rest), rest)  # where neither side saw a key
     weight_a, weight_b = xp.exp(above_a - rest), xp.exp(above_b - rest)
     del above_a, above_b  # these may be as large as all log-sum-exps of a task
     growth = xp.log1p(xp.where(is_a_larger, weight_b, weight_a))

@@ -111,6 +111,13 @@ def test_the_order_of_sides_changes_no_bit_and_that_of_merges_the_last(
 
 
 @pytest.mark.parametrize(("how", "dtype"), CASES)
+def test_the_lowest_rest_that_there_is_keeps_its_weight(how: str, dtype: str) -> None:
+    lse = np.dtype(dtype).type(-(2.0 ** (np.finfo(dtype).maxexp - 1)))
+    a, empty = rows_of(lse, np.spacing(lse) / 2, 3.0), Partial.empty(np, (1, 20), np.dtype(dtype))
+    assert (MERGES[how](a, empty).out == 3).all()
+
+
+@pytest.mark.parametrize(("how", "dtype"), CASES)
 @given(data=st.data())
 def test_what_saw_nothing_changes_no_bit(how: str, dtype: str, data: st.DataObject) -> None:
     (pair,) = data.draw(pairs(dtype, 1))

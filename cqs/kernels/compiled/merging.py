@@ -11,7 +11,6 @@ from .vectors import LANES, VECTOR_BYTES, compiled, load, spread, store, where_l
 __all__ = ["merge_few_rows", "merge_rows"]
 
 _ZERO, _ONE, _LOWEST = as_real(0), as_real(1), LIMITS.min
-_LEAST_REST = _LOWEST * as_real(2.0 ** -(LIMITS.nmant + 2))
 _N_VECTORS = 6  # log-sum-exps, rounding errors and weights of both sides
 
 
@@ -32,12 +31,12 @@ def _merge_sums(room):
     """
     total, rest_total = load(room), load(room + VECTOR_BYTES)
     part, rest_part = load(room + 2 * VECTOR_BYTES), load(room + 3 * VECTOR_BYTES)
-    one, lowest, least_rest = spread(_ONE), spread(_LOWEST), spread(_LEAST_REST)
+    one, lowest = spread(_ONE), spread(_LOWEST)
     top = where_less(total, part, part, total)
     shift = where_less(top, lowest, lowest, top)  # -inf - -inf would be NaN
     above_total, above_part = (total - shift) + rest_total, (part - shift) + rest_part
     rest = where_less(above_total, above_part, above_part, above_total)
-    rest = where_less(rest, least_rest, least_rest, rest)
+    rest = where_less(rest, lowest, spread(_ZERO), rest)
     weight_total, weight_part = exp(above_total - rest), exp(above_part - rest)
     both = weight_total + weight_part  # in [1, 2], or 0 where no key was seen, or NaN
     divisor = where_less(both, one, one, both)
