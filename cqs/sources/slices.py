@@ -1,7 +1,6 @@
 """Arrays on disk of other libraries: any object with `shape`, `dtype` and slicing, such as an h5py dataset."""
 
 import os
-import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,35 +15,21 @@ from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error
+from cqs.sources.hdf5 import dataset_of, file_of, reopened, stamp_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
 from cqs.types import HeadIndex
 
-__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "dataset_of", "file_of", "is_sliceable"]
+__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
 
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
 _INDEX_BYTES, _MOST_INDEX_BYTES = 200, 9 << 20  # that HDF5 was measured to keep for each chunk, and for all
-
-_MOST_OPEN = 8
-_still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
-_opening = threading.Lock()
 
 
 def is_sliceable(x: object) -> bool:
     """Whether an object can be read like an array on disk: it has `shape`, `dtype` and `__getitem__`."""
     return all(hasattr(x, name) for name in ("shape", "dtype", "__getitem__"))
-
-
-def file_of(array: Any) -> tuple[str, str] | None:
-    """Return the path of an h5py dataset's file, and the dataset's name in it. None for other arrays."""
-    path, name = getattr(getattr(array, "file", None), "filename", None), getattr(array, "name", None)
-    return (path, name) if isinstance(path, str) and isinstance(name, str) else None
-
-
-def dataset_of(array: Any) -> Any:
-    """Return the dataset behind a view by h5py's `astype`, and any other array as it is."""
-    return getattr(array, "_dset", array)
 
 
 def _chunk_of(array: Any) -> tuple[int, ...] | None:
@@ -103,7 +88,7 @@ class SliceInput(OnDisk):
             If the array is marked as an incomplete output.
         """
         refuse_unfinished(dataset_of(array), name)
-        return cls(array, name, _stamp_of(dataset_of(array)))
+        return cls(array, name, stamp_of(dataset_of(array)))
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -153,7 +138,7 @@ class SliceInput(OnDisk):
         if np.ma.is_masked(block):
             remedy = "fill them, and hide them by a `mask`"
             raise SourceError(f"`{self.name}` has missing values among tokens {start}..{stop - 1}; {remedy}")
-        if self._stamp is not None and self._stamp != (stamp := _stamp_of(dataset_of(self.array))):
+        if self._stamp is not None and self._stamp != (stamp := stamp_of(dataset_of(self.array))):
             change = "it was opened again" if stamp is None else self._stamp.difference(stamp)
             raise _changed(self.name, dataset_of(self.array).file.filename, change)
         return rows
@@ -219,7 +204,7 @@ class _Elsewhere:
             raise _unreadable(self.name, f"{self.path} is open for writing", ", and give another file as `out`")
         try:
             current = Stamp.of(self.path)
-            array = _reopened(self.path, self.dataset, current)
+            array = reopened(self.path, self.dataset, current)
         except (OSError, KeyError) as error:
             raise _unreadable(self.name, str(error)) from error
         if self.stamp is not None and current[:2] != self.stamp[:2]:  # another machine may have a copy
@@ -227,40 +212,8 @@ class _Elsewhere:
         return SliceInput(array, self.name, current)
 
 
-def _reopened(path: str, dataset: str, stamp: Stamp) -> Any:
-    """Open a dataset in another process, or return it if it is still open, with the chunks that HDF5 has kept.
-
-    HDF5 shares its caches among all who have a file open, so files that have changed are closed first.
-    """
-    import h5py
-
-    with _opening:
-        for place, array in list(_still_open.items()):
-            if _stamp_of(array) != place[2]:
-                _still_open.pop(place).file.close()
-        if (path, dataset, stamp) in _still_open:
-            return _still_open[path, dataset, stamp]
-        try:
-            file = h5py.File(path, "r", locking=False)  # a lock would last as long as this process
-        except OSError:  # a forked process has the file open already, with a lock
-            file = h5py.File(path, "r")
-        array = file[dataset]
-        if not array.is_virtual:  # whose stamp does not show changes of its sources
-            _still_open[path, dataset, stamp] = array
-        if len(_still_open) > _MOST_OPEN:
-            del _still_open[next(iter(_still_open))]
-        return array
-
-
 def _may_be_in_memory(array: Any) -> bool:
     return file_of(array) is None and not is_dask_array(array)
-
-
-def _stamp_of(array: Any) -> Stamp | None:
-    """Return the stamp of an h5py dataset's file. None if it is open for writing, or is not a single file on a disk."""
-    if file_of(array) is None or array.file.mode != "r" or array.file.driver != "sec2":
-        return None
-    return Stamp.of(array.file.id.get_vfd_handle())
 
 
 def cached_bytes(opened: Iterable[object]) -> int:

@@ -1,0 +1,55 @@
+"""The files behind datasets of h5py: where they are, whether they have changed, and opening them in other processes."""
+
+import threading
+from typing import Any
+
+from cqs.sources.files import Stamp
+
+__all__ = ["dataset_of", "file_of", "reopened", "stamp_of"]
+
+_MOST_OPEN = 8
+_still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
+_opening = threading.Lock()
+
+
+def file_of(array: Any) -> tuple[str, str] | None:
+    """Return the path of an h5py dataset's file, and the dataset's name in it. None for other arrays."""
+    path, name = getattr(getattr(array, "file", None), "filename", None), getattr(array, "name", None)
+    return (path, name) if isinstance(path, str) and isinstance(name, str) else None
+
+
+def dataset_of(array: Any) -> Any:
+    """Return the dataset behind a view by h5py's `astype`, and any other array as it is."""
+    return getattr(array, "_dset", array)
+
+
+def stamp_of(array: Any) -> Stamp | None:
+    """Return the stamp of an h5py dataset's file. None if it is open for writing, or is not a single file on a disk."""
+    if file_of(array) is None or array.file.mode != "r" or array.file.driver != "sec2":
+        return None
+    return Stamp.of(array.file.id.get_vfd_handle())
+
+
+def reopened(path: str, dataset: str, stamp: Stamp) -> Any:
+    """Open a dataset in another process, or return it if it is still open, with the chunks that HDF5 has kept.
+
+    HDF5 shares its caches among all who have a file open, so files that have changed are closed first.
+    """
+    import h5py
+
+    with _opening:
+        for place, array in list(_still_open.items()):
+            if stamp_of(array) != place[2]:
+                _still_open.pop(place).file.close()
+        if (path, dataset, stamp) in _still_open:
+            return _still_open[path, dataset, stamp]
+        try:
+            file = h5py.File(path, "r", locking=False)  # a lock would last as long as this process
+        except OSError:  # a forked process has the file open already, with a lock
+            file = h5py.File(path, "r")
+        array = file[dataset]
+        if not array.is_virtual:  # whose stamp does not show changes of its sources
+            _still_open[path, dataset, stamp] = array
+        if len(_still_open) > _MOST_OPEN:
+            del _still_open[next(iter(_still_open))]
+        return array
