@@ -26,7 +26,7 @@ _INSTALL = "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as
 _OLDEST_FRONTEND, _OLDEST_CUDNN = (1, 28), 91900  # the oldest versions that built every graph
 _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they build a graph
 _OLDEST_DEVICE = 80  # compute capability 8.0
-# Older versions compute single queries wrongly on these devices: https://github.com/pytorch/pytorch/issues/193893
+# PyTorch found older versions wrong for single queries there: https://github.com/pytorch/pytorch/issues/193893
 _BLACKWELL, _MENDED = range(100, 120), 92501
 _ALIGNED = 16  # bytes; alignment that cuDNN needs
 _MOST_HEADS = 65535  # and most batch entries: cuDNN builds graphs for more, but cannot launch them

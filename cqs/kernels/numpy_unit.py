@@ -44,7 +44,8 @@ _LEAST_SUM = 2.0**-8
 
 _ROWS_A_LOOK = 16  # one row in 16 is checked for small weights
 _LOOKED_AT = 1 << 14  # values that are checked at a time
-_SOME_KEYS, _FEW_VALUES = 64, 1024  # most keys whose values are not finite that are added at a time; numbers
+_SOME_KEYS = 64  # most keys whose values are not finite, that are added at a time
+_FEW_VALUES = 1024  # numbers whose copies are too small to count
 _ALIKE = 2.0**30  # tiny weights are negligible if all values are between 2^-30 and 2^30
 
 # Factor for values that are so large that their sum would overflow

@@ -49,7 +49,7 @@ def verify_rows(
     plan: Plan | None = None,
     report: Callable[[int, int], None] = lambda done, total: None,
 ) -> Verification:
-    """Compare some rows of every head with float64 results computed from the inputs, in about 100 MiB of memory.
+    """Compare some rows of every head with float64 results computed from the inputs, in up to about 130 MiB.
 
     Parameters
     ----------

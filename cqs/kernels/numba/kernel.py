@@ -162,7 +162,7 @@ def factors(scale: float, dtype: str = "float32") -> tuple[np.floating, np.float
     """Return factors for the queries and for the scores, such that weights are 2 to the power of the scores.
 
     The first is a power of 2, at most 1, with the sign of the scale. Multiplying by it is exact except for queries near
-    the smallest numbers of the dtype, and products are at most three times as large as the scores.
+    the smallest numbers of the dtype, and unless the scale is tiny, products are at most three times the scores.
     """
     real, in_all = REALS[dtype], scale * log2(e)
     exponent = min(max(frexp(in_all)[1], -_MOST_EXPONENT), 0)
