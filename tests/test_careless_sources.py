@@ -1,5 +1,6 @@
 """Inputs and sources of users that break their promises get an error, where compiled loops would read any memory."""
 
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -28,9 +29,6 @@ class Careless:
 
     def read(self, lead: Any, start: int, stop: int) -> np.ndarray:
         return self.numbers[(*(lead or (...,)), slice(start, stop), slice(None))]
-
-    def close(self) -> None:
-        pass
 
 
 @pytest.mark.parametrize("fault", WRONG)
@@ -86,4 +84,18 @@ def test_an_input_stays_open_between_the_passes_of_a_call(what: str, tmp_path: P
         return cqs.attention_backward(X, q, X, X, out, lse, bias=bias).dk
 
     np.save(tmp_path / "q.npy", X)
-    np.testing.assert_allclose(call(NpyInput(tmp_path / "q.npy")), call(X), atol=1e-5)
+    with closing(NpyInput(tmp_path / "q.npy")) as q:
+        np.testing.assert_allclose(call(q), call(X), atol=1e-5)
+
+
+def test_one_open_input_serves_many_calls(tmp_path: Path) -> None:
+    np.save(tmp_path / "x.npy", X)
+    with closing(NpyInput(tmp_path / "x.npy")) as x:
+        cqs.plan(x, x, x)
+        with pytest.raises(SourceError, match="missing"):
+            cqs.attention(x, x, tmp_path / "missing.npy")
+        out, lse = cqs.attention(x, x, x, return_lse=True)
+        cqs.attention_map(x, x)
+        gradients = cqs.attention_backward(x, x, x, x, out, lse)
+        cqs.verify.verify_gradients(gradients, x, x, x, x, out, lse)
+        np.testing.assert_array_equal(x.read(None, 0, 100), X)

@@ -44,9 +44,6 @@ class CountingInput:
         self.n_bytes.append(rows.nbytes)
         return rows
 
-    def close(self) -> None:
-        pass
-
 
 @dataclass(frozen=True, eq=False)
 class CountingOutput:

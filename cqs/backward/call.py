@@ -37,7 +37,7 @@ from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
 from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
-from cqs.sources import ArrayInput, Input, like_of, open_input, open_inputs
+from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input
 from cqs.types import Array, InputLike, Namespace
 
 __all__ = ["attention_backward"]
@@ -216,7 +216,7 @@ def attention_backward(
     bias = with_numbers(bias, numbers)
     with ExitStack() as stack:
         inputs = stack.enter_context(closing(open_inputs(q, k, v)))
-        opened = {name: stack.enter_context(closing(open_input(name, x))) for name, x in (("dout", dout), ("out", out))}
+        opened = {name: stack.enter_context(opened_input(name, x)) for name, x in (("dout", dout), ("out", out))}
         problem = AttentionProblem.of(inputs.q, inputs.k, inputs.v, mask=mask, is_causal=is_causal, scale=scale)
         like = like_of(inputs.q)
         stack.enter_context(arrays_device(like))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Never
 
@@ -26,8 +26,7 @@ from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of,
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
 from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
-from cqs.sources import ArrayInput, Input, like_of, open_input
-from cqs.sources.lending import lent
+from cqs.sources import ArrayInput, Input, like_of, opened_input
 from cqs.types import Array, InputLike
 
 __all__ = ["attention_map"]
@@ -136,8 +135,7 @@ def attention_map(
     )  # fmt: skip
     bias = with_numbers(bias, numbers)
     with ExitStack() as stack:
-        given = {"q": q, "k": lent(k) if k is q else k}
-        inputs = {name: stack.enter_context(closing(open_input(name, x))) for name, x in given.items()}
+        inputs = {name: stack.enter_context(opened_input(name, x)) for name, x in (("q", q), ("k", k))}
         problem = AttentionProblem.of(inputs["q"], inputs["k"], inputs["k"], **rule)
         like, xp = like_of(inputs["q"]), namespace_of(**{name: like_of(x) for name, x in inputs.items()})
         stack.enter_context(arrays_device(like))
@@ -157,7 +155,7 @@ def attention_map(
             with budget_beside(memory, held, "to compute the log-sum-exps") as left:
                 cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if left is None else {"memory": left}
                 values = dummy_values(problem, like)
-                lse = cqs.api.attention(lent(q), lent(k), values, return_lse=True, **rule, **options, **cut)[1]
+                lse = cqs.api.attention(q, k, values, return_lse=True, **rule, **options, **cut)[1]
         rest = None
         if is_coarse(lse):
             plan, held = planning(has_rest=True)

@@ -20,7 +20,6 @@ from cqs.masks import Ranges
 from cqs.problem import AttentionProblem
 from cqs.schedule.task import even_cuts
 from cqs.scores import ALiBi, Relative
-from cqs.sources.lending import lent
 from cqs.tiler import Tiler
 from cqs.types import Array
 from cqs.worker import Worker
@@ -85,7 +84,7 @@ def rounding_errors(
     seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
     with prepare_call(
-        lent(q), lent(k), dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
+        q, k, dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
         workers=workers if memory is None else None,
         softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
         kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,

@@ -3,7 +3,7 @@
 from cqs.sources.arrays import ArrayInput, ArrayOutput, check_out, refuse_overlap
 from cqs.sources.npy import NpyInput
 from cqs.sources.npy_output import NpyOutput
-from cqs.sources.opening import NOWHERE, Target, like_of, open_input, open_inputs, open_output
+from cqs.sources.opening import NOWHERE, Target, like_of, open_input, open_inputs, open_output, opened_input
 from cqs.sources.output import Output, byte_parts, steps
 from cqs.sources.slices import SliceInput, cached_bytes
 from cqs.sources.source import ArraySource, Input, InputSource, ShapeInput, Source
@@ -34,6 +34,7 @@ __all__ = [
     "open_input",
     "open_inputs",
     "open_output",
+    "opened_input",
     "refuse_overlap",
     "steps",
 ]

@@ -40,9 +40,6 @@ class ArrayInput:
         """Return a view of some tokens, of some heads or all heads."""
         return self.array[..., start:stop, :] if lead is None else self.array[(*lead, slice(start, stop), slice(None))]
 
-    def close(self) -> None:
-        """Do nothing: the caller owns the array."""
-
 
 @dataclass(slots=True, eq=False)
 class ArrayOutput:

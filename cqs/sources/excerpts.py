@@ -46,9 +46,6 @@ class Excerpt:
         assert lead == self.lead and n >= 0 and stop <= self.runs[n].stop, "workers refuse other tasks"  # noqa: PT018
         return self.parts[n].read(None, start - self.runs[n].start, stop - self.runs[n].start)
 
-    def close(self) -> None:
-        """Do nothing."""
-
 
 def rows_of_task(x: Input, task: Task) -> Input:
     """Return an input with one row for each query, with only what a task reads of it."""

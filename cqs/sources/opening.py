@@ -2,7 +2,8 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes
 from cqs.sources.zarrs import ZarrInput, is_zarr_path
 from cqs.types import Array
 
-__all__ = ["NOWHERE", "Target", "like_of", "open_input", "open_inputs", "open_output"]
+__all__ = ["NOWHERE", "Target", "like_of", "open_input", "open_inputs", "open_output", "opened_input"]
 
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
 
@@ -42,6 +43,8 @@ _OTHER_FORMATS = {  # and how to open them
 def open_inputs(q: Any, k: Any, v: Any) -> InputSource:
     """Open queries, keys and values, each given as an array, a path, or an array on disk.
 
+    The `close` of the source closes the files that were given by their paths.
+
     Raises
     ------
     BackendError
@@ -50,15 +53,33 @@ def open_inputs(q: Any, k: Any, v: Any) -> InputSource:
         If a file is missing or damaged.
     """
     opened: dict[str, Input] = {}
+    files: list[NpyInput] = []
     try:
         for name, x in (("q", q), ("k", k), ("v", v)):
             opened[name] = open_input(name, x)
+            files += _files_opened(opened[name], x)
         namespace_of(**{name: like_of(x) for name, x in opened.items()})
     except BaseException:
-        for x in opened.values():
-            x.close()
+        for file in files:
+            file.close()
         raise
-    return InputSource(**opened)
+    return InputSource(**opened, files=tuple(files))
+
+
+@contextmanager
+def opened_input(name: str, x: Any) -> Iterator[Input]:
+    """Open one input, and close its file at the end, unless the caller had opened it."""
+    opened = open_input(name, x)
+    try:
+        yield opened
+    finally:
+        for file in _files_opened(opened, x):
+            file.close()
+
+
+def _files_opened(opened: Input, given: Any) -> list[NpyInput]:
+    """Return what `open_input` has opened, and must therefore be closed."""
+    return [opened] if isinstance(opened, NpyInput) and opened is not given else []
 
 
 def like_of(x: Input) -> Array:

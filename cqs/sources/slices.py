@@ -165,9 +165,6 @@ class SliceInput(OnDisk):
             got = f"{rows.shape} of {rows.dtype} where its `shape` and `dtype` promise {due} of {self.dtype}"
             raise SourceError(f"`{self.name}` returned a slice {got}; convert it, as in `np.asarray(x)`")
 
-    def close(self) -> None:
-        """Do nothing: the caller owns the array."""
-
     def __reduce__(self) -> tuple[Any, ...]:
         place = file_of(self.array)
         if place is None:
@@ -194,9 +191,6 @@ class _Elsewhere:
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads. See `SliceInput.read`."""
         return self._opened.read(lead, start, stop)
-
-    def close(self) -> None:
-        """Do nothing: the file stays open for the next task."""
 
     @lazy_property
     def _opened(self) -> SliceInput:

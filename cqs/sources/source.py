@@ -1,7 +1,7 @@
 """Sources that queries, keys and values are read from. A `Source` is usually made of three inputs."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import prod
 from typing import Any, Protocol, runtime_checkable
 
@@ -13,6 +13,7 @@ from cqs.kernels import KeyChunk
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import Group, HeadBlock
 from cqs.sources.arrays import ArrayInput
+from cqs.sources.npy import NpyInput
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import Array, DType, HeadIndex
 
@@ -25,7 +26,8 @@ class Input(Protocol):
 
     Implement this interface to let `cqs.attention` read from other kinds of storage. To be read in other processes, the
     input must be picklable. If only whole chunks can be read, an attribute `chunk` may hold their shape, `(*B, heads,
-    tokens, width)`; plans then avoid reading a chunk many times.
+    tokens, width)`; plans then avoid reading a chunk many times. No call closes an input that it is given, so one input
+    can serve many calls.
     """
 
     @property
@@ -69,9 +71,6 @@ class Input(Protocol):
             If the input cannot be read, or has changed since the call began.
         """
 
-    def close(self) -> None:
-        """Close all files. This is called once, after the last `read`, even if the call fails."""
-
 
 @dataclass(frozen=True, slots=True)
 class ShapeInput:
@@ -101,9 +100,6 @@ class ShapeInput:
         """Raise a TypeError, since there is no data."""
         raise TypeError("a shape has no data")
 
-    def close(self) -> None:
-        """Do nothing."""
-
 
 class Source(Protocol):
     """Interface through which a worker reads the groups of tokens of its task."""
@@ -120,11 +116,12 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class InputSource:
-    """A source made of three inputs: queries, keys and values."""
+    """A source made of three inputs: queries, keys and values. `files` are those that `open_inputs` opened for it."""
 
     q: Input
     k: Input
     v: Input
+    files: tuple[NpyInput, ...] = field(default=(), repr=False)
 
     def queries(self, group: Group, heads: HeadBlock | None = None) -> Array:
         """Return the group's queries."""
@@ -157,9 +154,9 @@ class InputSource:
         return max(chunks, key=prod, default=())
 
     def close(self) -> None:
-        """Close all inputs, each of them once."""
-        for x in {id(x): x for x in (self.q, self.k, self.v)}.values():
-            x.close()
+        """Close the files that were opened for it. Inputs that were given to it stay open."""
+        for file in self.files:
+            file.close()
 
 
 def read_group(name: str, x: Input, lead: HeadIndex, group: Group) -> Array:

@@ -269,9 +269,6 @@ class ZarrInput(OnDisk):
                     hasher.update(f"{path.relative_to(directory)} {status.st_size} {status.st_mtime_ns}\n".encode())
         return {"path": os.path.realpath(directory), "files": hasher.hexdigest()}
 
-    def close(self) -> None:
-        """Do nothing: no file stays open."""
-
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
         before = [x._replace(directory=None) for x in self._before]  # another machine may have a copy

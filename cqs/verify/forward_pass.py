@@ -15,9 +15,8 @@ from cqs.oracle.forward import as_numpy
 from cqs.oracle.scores import ScoreFormula
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.scores import checked_sink_logits
-from cqs.sources import open_inputs
+from cqs.sources import open_inputs, opened_input
 from cqs.sources.by_head import HeadReader
-from cqs.sources.opening import open_input
 from cqs.types import Floats
 
 __all__ = ["ForwardPass", "Head", "checked_per_row", "opened_pass", "opened_result"]
@@ -72,7 +71,7 @@ def opened_result(name: str, x: Any, shape: tuple[int, ...], problem: AttentionP
     check_places(**{name: x})
     allowed = sorted({problem.dtype, problem.accumulator_dtype, "float16", "bfloat16"})
     remedy = "does it belong to these inputs?"
-    with closing(open_input(name, _readable(name, x))) as result:
+    with opened_input(name, _readable(name, x)) as result:
         if tuple(result.shape) != shape:
             raise ShapeError.of(name, f"have the shape {shape}", tuple(result.shape), remedy)
         if dtype_name(result) not in allowed:
