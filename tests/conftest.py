@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from math import prod
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -111,6 +112,12 @@ def real_qkv() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
     with resources.as_file(resources.files(cqs) / "data" / "text_qkv_4096.npz") as path, np.load(path) as arrays:
         return arrays["q"], arrays["k"], arrays["v"]
+
+
+@pytest.fixture
+def h5py() -> Any:
+    """The module of that name. Without it, the test is skipped."""
+    return pytest.importorskip("h5py")
 
 
 @pytest.fixture

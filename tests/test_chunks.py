@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import dask.array as da
-import h5py
 import numpy as np
 import pytest
 import zarr
@@ -109,7 +108,7 @@ def test_a_check_reads_the_rows_of_a_chunk_together(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("dtype", ["<f4", ">f4"])
 @pytest.mark.parametrize("lead", [None, (1, slice(2, 9)), (slice(1, 3), 4)], ids=str)
 def test_hdf5_reads_few_chunks_at_a_time(
-    lead: Any, dtype: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    lead: Any, dtype: str, tmp_path: Path, h5py: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes, read_direct = [], h5py.Dataset.read_direct
 
@@ -127,7 +126,7 @@ def test_hdf5_reads_few_chunks_at_a_time(
 
 
 @pytest.mark.parametrize("kind", ["zarr", "h5py"])
-def test_an_output_that_a_dask_array_was_made_from_is_refused(kind: str, tmp_path: Path) -> None:
+def test_an_output_that_a_dask_array_was_made_from_is_refused(kind: str, tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "v.h5", "w") as file:
         out = file.create_dataset("v", data=V) if kind == "h5py" else stored(V)[0]
         with pytest.raises(OptionError, match=r"`out` must not .* `v`"):

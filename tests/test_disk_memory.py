@@ -4,7 +4,6 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
-import h5py
 import numpy as np
 import pytest
 import zarr
@@ -90,7 +89,7 @@ def test_one_slice_and_one_piece_hold_what_they_say(layout: tuple[Path, dict[str
             del rows
 
 
-def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path) -> None:
+def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=2 * MIB) as file:
         x, y = (file.create_dataset(name, data=X, chunks=(1, 500, 64)) for name in "xy")
         each = 2 * MIB + 20 * 200  # the cache, and the index of 20 chunks
@@ -154,7 +153,7 @@ def test_a_chunk_that_is_larger_than_the_budget_is_refused(tmp_path: Path, suffi
 @pytest.mark.parametrize(
     "how", [{}, {"chunks": (1, 1024, 64)}, {"chunks": (2, 777, 33), "compression": "gzip", "compression_opts": 1}]
 )
-def test_h5py(tmp_path: Path, strategy: str, how: dict[str, Any]) -> None:
+def test_h5py(tmp_path: Path, h5py: Any, strategy: str, how: dict[str, Any]) -> None:
     with h5py.File(tmp_path / "x.h5", "w") as file:
         inputs = [file.create_dataset(name, data=X, **how) for name in "qkv"]
         out = file.create_dataset("out", X.shape, "f4", **how)

@@ -38,8 +38,7 @@ def test_an_array_in_place_of_an_option_is_refused(name: str, option: str) -> No
         CALLS[name](**{option: X})
 
 
-def test_a_dataset_of_a_closed_file_is_refused(name: str, tmp_path: Path) -> None:
-    h5py = pytest.importorskip("h5py")
+def test_a_dataset_of_a_closed_file_is_refused(name: str, tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w") as file:
         dataset = file.create_dataset("x", data=LSE)
     with pytest.raises(OptionError, match="must be in a file that is open"):

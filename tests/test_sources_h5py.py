@@ -10,13 +10,14 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import h5py
 import numpy as np
 import pytest
 
 import cqs
 from cqs.errors import BackendError, DTypeError, OptionError, OutputError, ShapeError, SourceError
 from cqs.sources import SliceInput
+
+h5py = pytest.importorskip("h5py")
 
 X = np.random.default_rng(0).standard_normal((2, 3, 50, 4)).astype(np.float32)
 EXPECTED = cqs.attention(X, X, X, is_causal=True, workers=7)

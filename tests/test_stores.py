@@ -4,7 +4,6 @@ import os
 from pathlib import Path
 from typing import Any
 
-import h5py
 import numpy as np
 import pytest
 import zarr
@@ -41,7 +40,7 @@ def test_an_output_that_is_an_input_is_found_in_any_store() -> None:
     assert np.array_equal(group["k"][:], K)
 
 
-def test_an_output_that_is_an_input_is_found_under_other_names_of_hdf5(tmp_path: Path) -> None:
+def test_an_output_that_is_an_input_is_found_under_other_names_of_hdf5(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w") as file:
         for name, x in zip("qkv", (Q, K, V), strict=True):
             file[name] = x
@@ -137,7 +136,7 @@ def test_maps_of_one_file_are_compared_by_their_places_in_it(tmp_path: Path) -> 
     np.testing.assert_allclose(second, cqs.attention(Q, K, V), atol=1e-6)
 
 
-def test_an_output_that_an_input_in_another_file_is_a_view_of_is_refused(tmp_path: Path) -> None:
+def test_an_output_that_an_input_in_another_file_is_a_view_of_is_refused(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "k.h5", "w") as file, h5py.File(tmp_path / "view.h5", "w") as other:
         file["k"] = K
         layout = h5py.VirtualLayout(K.shape, K.dtype)
@@ -146,7 +145,7 @@ def test_an_output_that_an_input_in_another_file_is_a_view_of_is_refused(tmp_pat
             cqs.attention(Q, other.create_virtual_dataset("view", layout), V, out=file["k"], memory="4 MiB")
 
 
-def test_an_output_that_is_an_input_is_found_behind_a_link_to_its_file(tmp_path: Path) -> None:
+def test_an_output_that_is_an_input_is_found_behind_a_link_to_its_file(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "k.h5", "w") as file:
         file["k"] = K
         link(tmp_path / "link.h5", tmp_path / "k.h5")
@@ -166,7 +165,9 @@ def test_a_run_that_fails_leaves_the_file_of_a_run_that_took_over(tmp_path: Path
 
 
 @pytest.mark.parametrize(("given", "out"), [("view of view", "k"), ("view", "link"), ("view of view", "view")])
-def test_an_output_is_found_behind_several_views_and_under_another_name(tmp_path: Path, given: str, out: str) -> None:
+def test_an_output_is_found_behind_several_views_and_under_another_name(
+    tmp_path: Path, h5py: Any, given: str, out: str
+) -> None:
     with h5py.File(tmp_path / "k.h5", "w") as file:
         file["k"], file["other"] = K, K
         file["link"] = file["k"]
@@ -186,7 +187,7 @@ def test_an_output_is_found_behind_other_strides(tmp_path: Path) -> None:
         cqs.attention(Q, k, V, out=np.load(path, mmap_mode="r+"))
 
 
-def test_a_dataset_is_guarded_behind_a_view_of_another_dtype(tmp_path: Path) -> None:
+def test_a_dataset_is_guarded_behind_a_view_of_another_dtype(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "k.h5", "w") as file:
         narrow = file.create_dataset("k", data=K).astype("f2")
         with pytest.raises(OptionError, match="`out` must not be an input: `q`"):
