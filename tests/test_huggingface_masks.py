@@ -108,6 +108,27 @@ def test_checkpoints_keep_the_state_of_random_numbers(use_reentrant: bool) -> No
     assert torch.equal(torch.get_rng_state(), before)
 
 
+def test_checkpoints_keep_the_padding_that_their_call_had() -> None:
+    """One boolean tensor hides another token in each call, and layers run again after all calls."""
+    huggingface.register()
+    torch.manual_seed(0)
+    config = transformers.DistilBertConfig(
+        vocab_size=50, dim=16, hidden_dim=16, n_layers=1, n_heads=2, attention_dropout=0.0, dropout=0.0
+    )
+    model, tokens, gradients = transformers.AutoModel.from_config(config).train(), torch.randint(50, (2, 12)), []
+    model.gradient_checkpointing_enable({"use_reentrant": False})
+    for how in ("cqs", "eager"):
+        model.set_attn_implementation(how)
+        model.zero_grad()
+        is_seen, losses = torch.ones(2, 12, dtype=torch.bool), []
+        for n in (3, 5, 7):
+            is_seen[:, n] = False
+            losses.append(model(tokens, is_seen)[0].sin().sum())
+        sum(losses).backward()
+        gradients.append([x.grad for x in model.parameters()])
+    torch.testing.assert_close(*gradients, rtol=2e-4, atol=2e-4)
+
+
 def test_a_mask_that_is_moved_stays_a_rule() -> None:
     mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
     assert mask.device == torch.device("cpu")

@@ -38,6 +38,8 @@ def mask_of(
         sizes = {"q_length": q_length, "kv_length": kv_length, "q_offset": q_offset, "kv_offset": kv_offset}
         numbers: Array = import_module("transformers.masking_utils").eager_mask(**arguments | _UNSKIPPED | sizes)
         return numbers
+    if arguments.get("attention_mask") is not None:  # the caller may change it before checkpoints run a layer again
+        arguments["attention_mask"] = arguments["attention_mask"].clone()
     queries = range(int(q_offset), int(q_offset) + q_length)
     return _carrier(queries, range(int(kv_offset), int(kv_offset) + kv_length), **arguments)
 
