@@ -136,6 +136,12 @@ def test_a_mask_that_is_moved_stays_a_rule() -> None:
     assert mask.to(torch.float64).dtype == (mask + torch.zeros(4, 5, dtype=torch.float64)).dtype == torch.float64
 
 
+def test_a_change_of_a_copy_does_not_reach_the_mask() -> None:
+    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    mask.to("cpu", copy=True).zero_()
+    assert isinstance(carried(mask, 4, 5), Causal)
+
+
 def test_learned_queries_are_for_all_entries() -> None:
     huggingface.register()
     config = transformers.Blip2QFormerConfig(

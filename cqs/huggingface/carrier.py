@@ -74,9 +74,10 @@ class MaskCarrier(torch.Tensor):
         return getattr(self, "cqs_device", None) or torch.Tensor.device.__get__(self)
 
     def to(self, *args: Any, **kwargs: Any) -> Any:
-        """Return this tensor on any device, and its numbers in another dtype."""
+        """Return this tensor on any device, and its numbers in another dtype or as a copy."""
         dtypes = [x for x in (*args, *kwargs.values()) if isinstance(x, torch.dtype)]
-        return self if all(x == self.dtype for x in dtypes) else super().to(*args, **kwargs)
+        is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
+        return self if is_same else super().to(*args, **kwargs)
 
     def detach(self) -> Any:
         """Return this tensor, which has no gradient."""
