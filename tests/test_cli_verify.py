@@ -149,3 +149,13 @@ def test_the_seed_chooses_the_rows(cli: Run, qkv: Any) -> None:
     np.save("out.npy", cqs.attention(*qkv) + np.sin(np.linspace(0, np.pi, 300, dtype=np.float32))[:, None])
     found = [json.loads(cli(f"verify inputs.npz out.npy --rows 3 --json --seed {n}")[1]) for n in (1, 2)]
     assert found[0]["worst"][1] != found[1]["worst"][1]
+
+
+@pytest.mark.parametrize("name", ["out.npy", "out.zarr"])
+def test_an_output_is_only_read(cli: Run, qkv: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert cli(f"run inputs.npz -o {name} --kernel numpy")[0] == 0
+    with monkeypatch.context() as patch:  # permissions would not stop root
+        patch.setattr("os.access", lambda path, mode: Path(path).resolve() != Path.cwd().resolve())
+        assert cli(f"verify inputs.npz {name}")[0] == 0
+    Path(name).symlink_to(Path(name).rename("3f2a"))  # as in the caches of DVC and Hugging Face
+    assert cli(f"verify inputs.npz {name} --memory 20MiB")[0] == 0

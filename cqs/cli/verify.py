@@ -4,7 +4,9 @@ import argparse
 import os
 import sys
 from dataclasses import replace
+from functools import partial
 from math import prod
+from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
 
@@ -149,9 +151,12 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     q, k, v = inputs
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
-    target = output if output.endswith((".npy", ".zarr")) else NOWHERE  # which is planned like a file
-    names: dict[str, Any] = {"workers": args.workers, "memory": args.memory, "strategy": args.strategy, "out": target}
-    return cqs.plan(q, k, v, **choice, **names), choice
+    plan_of = partial(cqs.plan, q, k, v, **choice, workers=args.workers, memory=args.memory, strategy=args.strategy)
+    # the output itself cannot be `out`, which would have to be writable
+    if not os.path.isdir(output):
+        return plan_of(out=NOWHERE), choice  # which is planned like a .npy file
+    with TemporaryDirectory() as folder:
+        return plan_of(out=os.path.join(folder, "out.zarr")), choice
 
 
 def verification_json(verification: Verification) -> dict[str, object]:
