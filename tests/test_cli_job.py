@@ -126,3 +126,18 @@ def test_no_result_of_a_mapped_file_that_has_changed_is_kept(
     code, _, err = cli(f"{RUN} --bias bias.npy --workers 7 --job run.job -o out.npy")
     assert (code, kept(Path("run.job"))) == (2, [])
     assert f"{name} changed while it was read" in " ".join(err.split())
+
+
+def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    line = f"{RUN} -o out.npy --workers 7 --kernel numpy --job run.job --trace"
+    with monkeypatch.context() as patch:
+        patch.setattr("cqs.cli.files.MappedFiles.check", interrupt)
+        assert cli(f"{line} trace.json")[0] == 130
+    Path("other.json").write_text("[]")
+    assert "`--trace` must not exist yet" in cli(f"{line} other.json")[2]
+    assert "`--trace` must not exist yet" in cli(f"{line} trace.json --job new.job")[2]
+    assert cli(f"{line} trace.json")[0] == 0
+    assert sum(entry.get("cat") == "TaskDone" for entry in json.loads(Path("trace.json").read_text())) == 7

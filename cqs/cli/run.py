@@ -1,5 +1,6 @@
 """`cqs run`: compute attention from files to a file."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
@@ -148,7 +149,8 @@ def _targets(args: Arguments) -> dict[str, Path]:
     for name, allowed in kinds.items():
         destination, option = getattr(args, name), "-o" if name == "out" else f"--{name}"
         if destination is not None:
-            target = check_output(option, destination, input_paths, args.force, allowed)
+            is_resumed = name == "trace" and job is not None and job.is_dir() and _is_trace(destination)
+            target = check_output(option, destination, input_paths, args.force or is_resumed, allowed)
             if any(is_in(target, other) or is_in(other, target) for other in targets.values()):
                 raise OptionError.of(option, "be another file than -o", destination, "write to another file")
             if job is not None and (is_in(target, job) or is_in(job, target)):
@@ -157,6 +159,14 @@ def _targets(args: Arguments) -> dict[str, Path]:
                 )
             targets[name] = target
     return targets
+
+
+def _is_trace(path: str) -> bool:
+    """Return whether a file is a trace of cqs. Unlike outputs, that of an interrupted run has its final name."""
+    if not os.path.isfile(path):
+        return False
+    with open(path, "rb") as file:
+        return b'"args":{"name":"cqs"}' in file.read(100)
 
 
 @contextmanager
