@@ -256,3 +256,13 @@ def test_plan_compares_in_words() -> None:
     plan = cqs.plan(*[(1, 1000, 8)] * 3, workers=1)
     _, (remark,) = comparison_table({"cqs": plan, "other": plan}, plan, Rates(1e9, 1e9))
     assert remark == "other would move as many bytes, and take as long."
+
+
+def test_loads_are_counted_in_every_block_of_heads_if_masks_differ(cli: Run) -> None:
+    np.save("padding.npy", np.arange(1500) < np.array([700, 100, 1500, 900]).reshape(4, 1, 1, 1))
+    line = "plan --tokens 1500 --heads 4 --dim 32 --batch 4 --mask padding.npy --memory 6MiB --kernel numpy --json"
+    text = cli(line)[1]
+    found, plan = json.loads(text), cqs.Plan.from_json(text)
+    loads = plan.loads()
+    assert len(loads) > plan.workers
+    assert [found["loads"][name] for name in ("least_pairs", "most_pairs")] == [min(loads), max(loads)]

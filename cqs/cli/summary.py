@@ -47,18 +47,20 @@ class LoadSummary:
 def summarize(plan: Plan) -> LoadSummary:
     """Summarize the tasks of the first block of heads, or an evenly spaced sample of them if there are too many.
 
-    All blocks of heads are divided in the same way, and none is larger than the first.
+    All blocks of heads are divided in the same way, and none is larger than the first. If their masks differ, so do
+    their loads, and the tasks of all blocks are summarized.
     """
     n_tasks, W, p = len(plan), plan.workers, plan.problem
     a_task = W if plan.strategy in ("cqs", "ring") else 1  # tiles
-    n_chosen = W if W * a_task <= _MOST_TILES else min(W, _SAMPLE if a_task <= _MOST_A_TASK else _FEW)
-    chosen = [i * (W - 1) // max(n_chosen - 1, 1) for i in range(n_chosen)]
+    n = W if p.mask.is_shared else n_tasks  # tasks that may differ
+    n_chosen = n if n * a_task <= _MOST_TILES else min(n, _SAMPLE if a_task <= _MOST_A_TASK else _FEW)
+    chosen = [i * (n - 1) // max(n_chosen - 1, 1) for i in range(n_chosen)]
     counts = [(plan.load(t), plan.held_bytes(t), plan.partial_bytes(t)) for t in map(plan.task, chosen)]
     loads, held_bytes, partial_bytes = zip(*counts, strict=True)
     whole_bytes = p.input_bytes(p.n_queries, p.n_keys)
     return LoadSummary(
         n_tasks,
-        n_tasks if n_chosen == W else n_chosen,
+        n_tasks if n_chosen == n else n_chosen,
         min(loads),
         max(loads),
         max(held_bytes),
