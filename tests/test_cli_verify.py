@@ -159,3 +159,10 @@ def test_an_output_is_only_read(cli: Run, qkv: Any, name: str, monkeypatch: pyte
         assert cli(f"verify inputs.npz {name}")[0] == 0
     Path(name).symlink_to(Path(name).rename("3f2a"))  # as in the caches of DVC and Hugging Face
     assert cli(f"verify inputs.npz {name} --memory 20MiB")[0] == 0
+
+
+def test_an_error_beyond_float64_is_null_in_json(cli: Run, qkv: Any) -> None:
+    q, k, v = (x.astype(np.float64) for x in qkv)
+    np.savez("dump.npz", q=q, k=k, v=v, out=np.full((4, 300, 24), 1e300))  # as in memory that was never written
+    code, text, _ = cli("verify dump.npz --json")
+    assert (code, json.loads(text)["error"], json.loads(text)["ulps"]) == (1, 1e300, None)

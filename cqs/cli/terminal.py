@@ -12,8 +12,8 @@ _UNLIMITED = 10_000  # columns, for files and pipes
 
 
 def print_json(values: Mapping[str, Any]) -> None:
-    """Print one JSON object."""
-    print(json.dumps(values, indent=2, allow_nan=False))
+    """Print one JSON object. Numbers that are not finite become null, since JSON has none."""
+    print(json.dumps(json.loads(json.dumps(values), parse_constant=lambda _: None), indent=2))
 
 
 def print_table(title: str, rows: Sequence[tuple[str, str]]) -> None:
