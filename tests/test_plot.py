@@ -15,7 +15,7 @@ from matplotlib import pyplot as plt
 import cqs
 from cqs import CyclicQuorumSet, DifferenceCover, plot
 from cqs.errors import OptionError
-from cqs.masks import Causal, NoMask, SlidingWindow
+from cqs.masks import Causal, NoMask, Sinks, SlidingWindow
 from cqs.plot.style import EMPTY, ink_on, worker_colours
 from cqs.schedule import Grain
 
@@ -339,3 +339,10 @@ def test_the_lengths_of_chords_do_not_touch() -> None:
 def test_a_number_of_workers_is_refused_with_a_remedy(draw: Any) -> None:
     with pytest.raises(OptionError, match=r"must be a (`Plan`|quorum set or a difference cover), got int; "):
         draw(7)
+
+
+@pytest.mark.parametrize("W", [7, 57])
+def test_the_tile_map_shows_a_few_sink_keys(W: int) -> None:
+    plan = cqs.plan(*[(1, 16384, 8)] * 3, workers=W, strategy="tiles", mask=SlidingWindow(300, 0) | Sinks(4))
+    last_rows = pixels(plot.tile_map(plan))[5:30, :3]
+    assert (np.ptp(last_rows, axis=-1).max(axis=1) > 60).all()  # neither grey, white nor black

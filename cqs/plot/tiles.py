@@ -12,6 +12,7 @@ __all__ = ["tile_map"]
 
 _MOST_NUMBERED = 400  # tiles that are labelled
 _DIGIT_WIDTH = 0.0025  # share of the usual width of the plot, for each point of the font
+_THIN = 0.005  # share of the width below which a tile has about a pixel
 _MOST_OBLONG = 4  # ratio of T and S up to which both axes have the same scale
 
 
@@ -41,13 +42,19 @@ def tile_map(plan: Plan, worker: int | None = None, ax: Any = None) -> Any:
     corners = np.array([[(k0, q0), (k1, q0), (k1, q1), (k0, q1)] for q0, q1, k0, k1 in placed]).reshape(-1, 4, 2)
     colours = shades[[i % W for i in placed.values()]] if placed else np.empty((0, 4))
     is_few = W <= MOST_LABELLED and len(placed) <= _MOST_NUMBERED
-    edge = {"edgecolor": "white", "linewidth": 0.6} if is_few else {"edgecolor": "face", "linewidth": 1.0}
+    is_thin = corners[:, 1, 0] - corners[:, 0, 0] < _THIN * S  # as of sink keys, which a white edge would cover
+    edge = {
+        "edgecolors": np.where((is_thin | (not is_few))[:, None], colours, 1.0),
+        "linewidths": np.where(is_thin, 1.5, 0.6) if is_few else 1.0,
+    }
     ax.add_collection(pyplot().matplotlib.collections.PolyCollection(corners, facecolors=colours, **edge))
     for (q0, q1, k0, k1), i in placed.items() if is_few else ():
         if (k1 - k0) / S >= len(str(i)) * fitting(W) * _DIGIT_WIDTH:  # not on slivers of split tiles
             style = {"size": fitting(W), "color": ink_on(shades[i % W])}
             ax.text((k0 + k1) / 2, (q0 + q1) / 2, i, ha="center", va="center", **style)
     ax.set_facecolor(EMPTY)
+    for spine in ax.spines.values():  # which would cover the first keys
+        spine.set_position(("outward", 2))
     subject = f"Tiles of {W} tasks" if worker is None else f"Tiles of task {worker} of {len(plan)}"
     aspect = "equal" if max(T, S) <= _MOST_OBLONG * min(T, S) else "auto"
     ax.set(xlim=(0, S), ylim=(T, 0), aspect=aspect, xlabel="key", ylabel="query")
