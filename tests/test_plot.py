@@ -346,3 +346,12 @@ def test_the_tile_map_shows_a_few_sink_keys(W: int) -> None:
     plan = cqs.plan(*[(1, 16384, 8)] * 3, workers=W, strategy="tiles", mask=SlidingWindow(300, 0) | Sinks(4))
     last_rows = pixels(plot.tile_map(plan))[5:30, :3]
     assert (np.ptp(last_rows, axis=-1).max(axis=1) > 60).all()  # neither grey, white nor black
+
+
+@pytest.mark.parametrize("worker", [1500, 1501, 1502])
+def test_one_heavy_load_among_thousands_is_seen(worker: int) -> None:
+    loads = np.full(3001, 100)
+    loads[worker] = 200
+    red = pixels(plot.load_bars(loads))[:, 3:-3, 0]  # which white has
+    assert red[len(red) // 5].max() < 128
+    assert red[len(red) * 3 // 5].min() < 200

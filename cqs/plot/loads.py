@@ -16,6 +16,7 @@ from cqs.units import format_count
 __all__ = ["load_bars", "subsequence_lengths", "tokens_held"]
 
 _MOST_NUMBERED = 20  # bars with numbered ticks
+_MOST_EDGED = 200  # bars with white edges, which would cover thinner ones
 _MOST_WRITTEN = 12  # points that are labelled with their values
 
 
@@ -131,7 +132,8 @@ def _held(quorums: CyclicQuorumSet, n_tokens: int) -> list[int]:
 
 def _bars(ax: Any, values: Any) -> None:
     W = len(values)
-    ax.bar(range(W), values, width=0.8 if W <= MOST_LABELLED else 1.0, color=KINDS[4], edgecolor="white", lw=0.3)
+    edge = {"edgecolor": "white", "lw": 0.3} if W <= _MOST_EDGED else {"edgecolor": KINDS[4], "lw": 0.7}
+    ax.bar(range(W), values, width=0.8 if W <= MOST_LABELLED else 1.0, color=KINDS[4], **edge)
     ax.set(xlim=(-0.7, W - 0.3), ylim=(0, 1.3 * max(max(values, default=0), 1)))
     if W <= _MOST_NUMBERED:
         ax.set_xticks(range(W))
