@@ -355,3 +355,12 @@ def test_one_heavy_load_among_thousands_is_seen(worker: int) -> None:
     red = pixels(plot.load_bars(loads))[:, 3:-3, 0]  # which white has
     assert red[len(red) // 5].max() < 128
     assert red[len(red) * 3 // 5].min() < 200
+
+
+def test_ticks_at_small_numbers_are_not_rounded() -> None:
+    shares = plot.load_bars([0.2, 0.5, 0.2])
+    assert shares.get_legend().get_texts()[0].get_text() == "mean 0.3"
+    for ax in (shares, plot.load_bars([12, 14, 15]), plot.subsequence_lengths(10, [7, 8])):
+        ax.figure.canvas.draw()
+        for label in ax.get_yticklabels(which="both"):
+            assert float(label.get_text() or label.get_position()[1]) == pytest.approx(label.get_position()[1])

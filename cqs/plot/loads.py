@@ -40,9 +40,9 @@ def load_bars(loads: Plan | npt.ArrayLike, ax: Any = None) -> Any:
     ax = axes(ax, 6.0, 2.8)
     mean = values.mean()
     _bars(ax, values)
-    ax.axhline(mean, color=KINDS[5], lw=1.2, ls="--", label=f"mean {mean:,.0f}")
+    ax.axhline(mean, color=KINDS[5], lw=1.2, ls="--", label=f"mean {_rounded(mean)}")
     ax.legend(loc="upper right", frameon=False)
-    ax.yaxis.set_major_formatter(lambda n, _: format_count(n))
+    ax.yaxis.set_major_formatter(lambda n, _: format_count(n) if n >= 1000 else f"{n:g}")
     over = f": largest {values.max() / mean:.3f} times the mean" if mean else ""
     has_blocks = isinstance(loads, Plan) and len(loads) > loads.workers
     ax.set(xlabel="task" if has_blocks else "worker", ylabel="visible pairs", title=f"{len(values)} loads{over}")
@@ -112,7 +112,7 @@ def subsequence_lengths(n_tokens: int, moduli: Iterable[int | CyclicQuorumSet], 
     ax.set(xscale="log", yscale="log", xlabel="workers W", ylabel="tokens held")
     ax.yaxis.set_minor_locator(pyplot().matplotlib.ticker.LogLocator(subs=(2, 5)))
     for formatter in (ax.yaxis.set_major_formatter, ax.yaxis.set_minor_formatter):
-        formatter(lambda n, _: f"{n:,.0f}")
+        formatter(lambda n, _: f"{n:,.0f}" if n >= 1000 else f"{n:g}")
     if len(W) <= _MOST_WRITTEN:
         ax.set_xticks(W, W.tolist())
         ax.tick_params(axis="x", which="minor", bottom=False, labelbottom=False)
@@ -139,7 +139,10 @@ def _bars(ax: Any, values: Any) -> None:
         ax.set_xticks(range(W))
 
 
+def _rounded(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
 def _lower_line(ax: Any, value: float) -> None:
-    number = f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-    ax.axhline(value, color=KINDS[5], lw=1.2, ls="--", label=f"N / sqrt(W) = {number}")
+    ax.axhline(value, color=KINDS[5], lw=1.2, ls="--", label=f"N / sqrt(W) = {_rounded(value)}")
     ax.legend(loc="upper right", frameon=False)
