@@ -364,3 +364,8 @@ def test_ticks_at_small_numbers_are_not_rounded() -> None:
         ax.figure.canvas.draw()
         for label in ax.get_yticklabels(which="both"):
             assert float(label.get_text() or label.get_position()[1]) == pytest.approx(label.get_position()[1])
+
+
+def test_nan_does_not_change_the_scale_of_a_heatmap() -> None:
+    weights = np.array([[1e-5, 2e-5], [np.nan, np.nan]])
+    assert plot.attention_heatmap(weights, 2, 2).images[0].norm.vmax == 2e-5

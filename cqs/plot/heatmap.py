@@ -16,7 +16,7 @@ _OF_PIXELS = 0.7  # share of the pixels of the Axes that is left beside the colo
 
 
 def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = None) -> Any:
-    """Draw an attention map as an image on a logarithmic scale; zeros, such as masked weights, are grey.
+    """Draw an attention map as an image on a logarithmic scale; zeros, such as masked weights, and NaN are grey.
 
     If there are more bins than pixels, neighbours are shown by their largest weight, so that a single important
     key stays visible. For a finer picture, raise the figure's `dpi`, or `rcParams["savefig.dpi"]`, beforehand.
@@ -50,7 +50,7 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
     for axis, n_pixels in enumerate(ax.get_window_extent().size[::-1] * finer * _OF_PIXELS):
         step = ceil(weights.shape[axis] / max(n_pixels, 1))
         weights = np.maximum.reduceat(weights, np.arange(0, weights.shape[axis], step), axis)
-    most = weights.max() if weights.max() > 0 else 1.0
+    most = weights.max(initial=0, where=np.isfinite(weights)) or 1.0
     colours = plt.colormaps["viridis"].with_extremes(bad=EMPTY)
     image = ax.imshow(
         np.ma.masked_less_equal(weights, 0), norm=plt.matplotlib.colors.LogNorm(most / 10**_DECADES, most, clip=True),
