@@ -25,8 +25,9 @@ _USAGE = "[options] (Q K V | INPUTS.npz | --tokens T --heads H --dim D)"
 _EPILOG = """\
 Both strategies are shown side by side: what each would hold, move and compute,
 and how long it would take at rates that are stated, measured or typical. Bare
-shapes stand for arrays in memory, or with --memory for files. The output
-is taken to be a .npy file. Other options of `cqs run` do not change the plan.
+shapes stand for arrays in memory, the output too, or with --memory for files.
+The output of files is taken to be a .npy file. Other options of `cqs run` do
+not change the plan.
 
 examples:
   cqs plan --tokens 4096 --heads 8 --dim 64 --workers 31
