@@ -151,3 +151,12 @@ def test_distances_are_refused_if_the_documents_of_one_entry_are_not_aligned() -
     x, mask = np.ones((2, 1, 10, 4), np.float32), Documents([[4, 6], [4, 6]], [[4, 6], [6, 4]])
     with pytest.raises(OptionError, match="`bias` must not depend on distances"):
         cqs.attention(x, x, x, mask=mask, bias=ALiBi.standard(1))
+
+
+def test_distances_are_refused_if_only_the_last_causal_document_has_a_cache() -> None:
+    q, k, bias = np.ones((1, 8, 4), np.float32), np.ones((1, 15, 4), np.float32), ALiBi.standard(1)
+    with pytest.raises(OptionError, match="`bias` must not depend on distances"):  # no offset suits both
+        cqs.attention(q, k, k, mask=Documents([5, 3], [5, 10], is_causal=True), bias=bias)
+    assert Documents([5, 3], [5, 10]).is_aligned
+    for lengths, key_lengths in (([8], [15]), ([0, 8], [0, 15]), ([5, 0], [5, 10]), ([5, 3], [5, 0]), ([], [])):
+        assert Documents(lengths, key_lengths, is_causal=True).is_aligned

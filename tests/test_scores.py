@@ -173,7 +173,7 @@ def test_the_standard_slopes_are_those_of_the_paper() -> None:
         (
             {"bias": ALiBi.standard(4), "mask": Documents([30, 30], [40, 20], is_causal=True) & ~Causal(-50)},
             OptionError,
-            "`bias` must not depend on distances if documents begin at other positions among the keys, got ALiBi;",
+            "`bias` must not depend on distances if documents lie at other positions among the keys, got ALiBi;",
         ),
         ({"bias": ALiBi((1.0, 2.0))}, ShapeError, "`bias` must have a slope for each of the 4 heads, got 2;"),
         ({"score_mod": 3}, OptionError, "`score_mod` must be a function of .*, got 3;"),

@@ -128,8 +128,14 @@ class Documents(Mask):
 
     @property
     def is_aligned(self) -> bool:
-        """Whether each document begins at the same position among the queries and among the keys."""
-        return all(queries[:-1] == keys[:-1] for _, queries, keys in self._entries())
+        """Whether each document begins at the same position among queries and keys, and all have one diagonal."""
+        for _, queries, keys in self._entries():
+            if queries[:-1] != keys[:-1]:
+                return False
+            # a causal document is aligned at its end, so other keys move the last one off the diagonal of those before
+            if self.is_causal and any(queries[:-1]) and queries[-1] != keys[-1] and queries[-1] and keys[-1]:
+                return False
+        return True
 
     @property
     def has_spans(self) -> bool:

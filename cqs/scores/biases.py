@@ -43,7 +43,7 @@ class ALiBi:
     Notes
     -----
     Positions are those in the arrays. So ALiBi is refused under `cqs.masks.Documents` that begin at other positions
-    among the keys than among the queries.
+    among the keys than among the queries, or of which there are several causal ones that end at other positions.
 
     References
     ----------

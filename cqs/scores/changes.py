@@ -93,7 +93,7 @@ class Scores:
         elif bias is not None:
             check_bias(bias, like, problem)
         if isinstance(bias, ALiBi | Relative) and not problem.mask.is_aligned:
-            rule = "not depend on distances if documents begin at other positions among the keys"
+            rule = "not depend on distances if documents lie at other positions among the keys"
             remedy = "give the distances within each document as `score_mod`"
             raise OptionError.of("bias", rule, type(bias).__name__, remedy)
         if score_mod is not None:
