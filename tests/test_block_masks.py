@@ -227,3 +227,11 @@ def test_blocks_are_combined_with_windows_other_blocks_and_biases(workers: int) 
 def test_a_block_is_reached_beyond_those_that_are_looked_at_together() -> None:
     mask = Blocks(np.arange(70_000)[None] == 69_000, 1)
     assert mask.reach(range(1), range(70_000)) == (range(69_000, 69_001),)
+
+
+@pytest.mark.filterwarnings("ignore:the matrix subclass:PendingDeprecationWarning")
+def test_a_matrix_as_from_todense_of_scipy_is_like_any_array() -> None:
+    q, k, v = (np.random.default_rng(n).standard_normal((H, n, 8), dtype=np.float32) for n in (T, S, S))
+    layout, padding = random_layout(0, (8, 8), ()), np.arange(S)[None] < 60
+    for mask, plain in ((Blocks(np.matrix(layout), 8), Blocks(layout, 8)), (np.matrix(padding), padding)):
+        assert_exact(cqs.attention(q, k, v, mask=mask), q, k, v, mask=plain)

@@ -227,6 +227,8 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
 
     `form` describes the shape, and `remedy` says what to do with other numbers.
     """
+    if isinstance(value, np.matrix):  # from `todense` of SciPy; its reductions keep two axes
+        value = np.asarray(value)
     is_plain = isinstance(value, np.ndarray) and not isinstance(value, np.ma.MaskedArray)
     array = value if is_plain or is_traced(value) else read_array(name, value)
     if array.dtype != bool:
