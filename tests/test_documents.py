@@ -160,3 +160,20 @@ def test_distances_are_refused_if_only_the_last_causal_document_has_a_cache() ->
     assert Documents([5, 3], [5, 10]).is_aligned
     for lengths, key_lengths in (([8], [15]), ([0, 8], [0, 15]), ([5, 0], [5, 10]), ([5, 3], [5, 0]), ([], [])):
         assert Documents(lengths, key_lengths, is_causal=True).is_aligned
+
+
+def test_segments_may_be_on_a_gpu_as_lengths_may() -> None:
+    class OnGPU:
+        def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
+            raise TypeError("Implicit conversion to a NumPy array is not allowed.")
+
+        def tolist(self) -> Any:
+            return [[0, 0, 1], [0, 1, 2]]
+
+    assert Documents.from_segments(OnGPU()) == Documents([[2, 1], [1, 1, 1]])
+
+
+def test_segments_that_jax_traces_are_refused_for_that_reason() -> None:
+    jax = pytest.importorskip("jax")
+    with pytest.raises(OptionError, match=r"`ids` must be numbers that are known, got .*; .* a traced array of bool"):
+        jax.jit(Documents.from_segments)(np.arange(4))

@@ -108,8 +108,9 @@ class Documents(Mask):
         ((3, 2), (1, 1, 3))
         """
         rule, remedy = "be whole numbers, one for each token", "give rows of segment numbers, all with T tokens"
+        readable = _readable(ids) if hasattr(ids, "__array__") else ids
         try:
-            numbers = np.asarray(list(ids) if not hasattr(ids, "__array__") else ids)
+            numbers = np.asarray(readable if isinstance(readable, np.ndarray) else list(readable))
         except (TypeError, ValueError):  # rows of different lengths
             raise OptionError.of("ids", rule, repr(ids), remedy) from None
         if numbers.ndim < 1 or numbers.dtype.kind not in "iu":
@@ -303,6 +304,14 @@ def _offsets(q_ends: Integers, k_ends: Integers) -> Integers:
 def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:
     """Whether these look like a document number for each token, which other libraries use, rather than lengths."""
     return len(lengths) == n_tokens > 1 and sum(lengths) != n_tokens and list(lengths) == sorted(lengths)
+
+
+def _readable(ids: Any) -> Any:
+    """Return an array as one of NumPy, or as lists if it is on a GPU. Raise an `OptionError` if it is traced."""
+    try:
+        return np.asarray(ids)
+    except (TypeError, ValueError, RuntimeError):
+        return parts_of("ids", ids)
 
 
 def _runs(name: str, numbers: Integers) -> list[Any]:
