@@ -8,7 +8,7 @@ from typing import Any, Literal, Never, Unpack, overload
 
 from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import is_transformed_by_torch, untraced
+from cqs.backend.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
@@ -145,7 +145,8 @@ def attention(
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
     uses = None
     if score_mod is not None:  # here, where gradients are on
-        score_mod, uses = prepared(score_mod, q, problem, as_engine(engine, q))
+        with hidden_from_checkpoints():
+            score_mod, uses = prepared(score_mod, q, problem, as_engine(engine, q))
     keywords = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "engine": engine, "strategy": strategy, "score_mod": score_mod,

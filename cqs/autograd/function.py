@@ -12,6 +12,7 @@ import torch
 from cqs.autograd.captured import Uses
 from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
 from cqs.backend.arrays import is_tensor
+from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.masks import Mask
@@ -78,13 +79,14 @@ def attend(options: Options, inputs: Inputs) -> tuple[Array, Array]:
     """Return output and log-sum-exp, with gradients."""
     score_mod = options.keywords["score_mod"]
     captured = score_mod.function.tensors if leaves_of(score_mod) else ()
-    out, lse, _ = cast(Any, Attention).apply(options, *inputs, *captured)
+    with hidden_from_checkpoints():
+        out, lse, _ = cast(Any, Attention).apply(options, *inputs, *captured)
     return out, lse
 
 
 def rounding_errors(options: Options, inputs: Inputs, lse: Array) -> Array:
     """Return the rounding errors of the log-sum-exps that `attend` returned for these arguments, without gradients."""
-    with torch.no_grad():
+    with torch.no_grad(), hidden_from_checkpoints():
         return cast(Any, RoundingErrors).apply(options, lse, *inputs)[0]
 
 

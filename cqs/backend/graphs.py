@@ -2,10 +2,11 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-__all__ = ["is_traced_by_torch", "is_transformed_by_torch", "untraced"]
+__all__ = ["hidden_from_checkpoints", "is_traced_by_torch", "is_transformed_by_torch", "untraced"]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _torch: Any = None  # PyTorch, if a call has found it
@@ -48,6 +49,17 @@ def is_traced_by_torch() -> bool:
 def is_transformed_by_torch() -> bool:
     """Whether this runs inside `torch.vmap`, `torch.func.grad` or the like. PyTorch must have been imported."""
     return bool(getattr((_torch or _find())._C, "_are_functorch_transforms_active", bool)())
+
+
+def hidden_from_checkpoints() -> AbstractContextManager[object]:
+    """Hide this thread's operators from a selective checkpoint, if there is one. PyTorch must have been imported.
+
+    It keeps results of operators, and hands them out in the same order when it computes again. But a caller's function
+    is checked only the first time, and which blocks a thread gets differs from call to call.
+    """
+    modes = (_torch or _find()).utils._python_dispatch
+    is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in modes._get_current_dispatch_mode_stack())
+    return modes._disable_current_modes() if is_selective and not is_traced_by_torch() else nullcontext()
 
 
 def _find() -> Any:

@@ -1,0 +1,36 @@
+"""Gradients are the same inside PyTorch's checkpoints, which compute a part of the model again."""
+
+from functools import partial
+from typing import Any
+
+import pytest
+
+from cqs.autograd import attention
+
+torch = pytest.importorskip("torch")
+
+from torch.utils import checkpoint  # noqa: E402
+
+
+@pytest.mark.skipif(not hasattr(checkpoint, "create_selective_checkpoint_contexts"), reason="an old PyTorch")
+@pytest.mark.parametrize("dropout_p", [0.0, 0.3])
+@pytest.mark.parametrize("workers", [1, 16])
+def test_a_selective_checkpoint_keeps_no_results_of_a_score_mod(workers: int, dropout_p: float) -> None:
+    torch.manual_seed(0)
+    x, places = torch.randn(3, 2, 2, 256, 8, requires_grad=True), torch.randn(256, 3)
+    weights, projection = torch.randn(3, 1, requires_grad=True), torch.randn(8, 8)
+
+    def score_mod(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score + ((places[i] - places[j]) @ weights)[..., 0] * (workers + dropout_p) / 16
+
+    def layer(x: Any) -> Any:
+        options: dict[str, Any] = {"workers": workers, "strategy": "tiles", "dropout_p": dropout_p}
+        return (attention(*x, score_mod=score_mod, **options) @ projection).sin()
+
+    def gradients(function: Any) -> Any:
+        torch.manual_seed(1)
+        return torch.autograd.grad(function(x).sum(), (x, weights))
+
+    keeping_products = partial(checkpoint.create_selective_checkpoint_contexts, [torch.ops.aten.mm.default])
+    found = gradients(partial(checkpoint.checkpoint, layer, use_reentrant=False, context_fn=keeping_products))
+    torch.testing.assert_close(found, gradients(layer))
