@@ -1,5 +1,6 @@
 """Gradients are the same inside PyTorch's checkpoints, which compute a part of the model again."""
 
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -10,6 +11,7 @@ from cqs.autograd import attention
 torch = pytest.importorskip("torch")
 
 from torch.utils import checkpoint  # noqa: E402
+from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 
 @pytest.mark.skipif(not hasattr(checkpoint, "create_selective_checkpoint_contexts"), reason="an old PyTorch")
@@ -34,3 +36,19 @@ def test_a_selective_checkpoint_keeps_no_results_of_a_score_mod(workers: int, dr
     keeping_products = partial(checkpoint.create_selective_checkpoint_contexts, [torch.ops.aten.mm.default])
     found = gradients(partial(checkpoint.checkpoint, layer, use_reentrant=False, context_fn=keeping_products))
     torch.testing.assert_close(found, gradients(layer))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("counted", ["forward", "backward"])
+def test_operations_may_be_counted_in_one_pass_only(counted: str, dtype: Any) -> None:
+    shapes = [(2, 30, 8)] * 3 + [(2,), (30, 30)]
+    inputs, mask = [torch.randn(shape, dtype=dtype, requires_grad=True) for shape in shapes], torch.rand(30, 30) < 0.5
+
+    def layer(q: Any, k: Any, v: Any, sinks: Any, bias: Any) -> Any:
+        return attention(q, k, v, mask=mask, sink_logits=sinks, bias=bias).square().sum()
+
+    with FlopCounterMode(display=False) if counted == "forward" else nullcontext():
+        loss = checkpoint.checkpoint(layer, *inputs, use_reentrant=False)
+    with FlopCounterMode(display=False) if counted == "backward" else nullcontext():
+        found = torch.autograd.grad(loss, inputs)
+    torch.testing.assert_close(found, torch.autograd.grad(layer(*inputs), inputs))

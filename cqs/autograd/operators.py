@@ -70,14 +70,17 @@ def _(dout: Array, dlse: Array, q: Array, k: Array, v: Array, *arguments: Any) -
 
 
 def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array, Array]) -> None:
-    *tensors, whole, real, text = inputs
+    q, k, v, mask, sinks, bias, whole, real, text = inputs
     ctx.options = whole, real, text
-    ctx.save_for_backward(*tensors[:3], *output, *tensors[3:])
+    # in the order of `Attention`, since a checkpoint may compute again by one what it first computed by the other
+    ctx.save_for_backward(*output, q, k, v, sinks, bias, mask)
 
 
 def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
     asks_sinks, asks_bias = ctx.needs_input_grad[4:6]
-    gradients = attention_backward(dout, dlse, *ctx.saved_tensors, *ctx.options, asks_sinks, asks_bias)
+    out, lse, q, k, v, sinks, bias, mask = ctx.saved_tensors
+    saved = q, k, v, out, lse, mask, sinks, bias
+    gradients = attention_backward(dout, dlse, *saved, *ctx.options, asks_sinks, asks_bias)
     dq, dk, dv, *optional = gradients
     of_bias = optional.pop() if asks_bias else None
     return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, None, None, None
