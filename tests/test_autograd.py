@@ -8,7 +8,7 @@ import pytest
 import cqs
 from cqs.autograd import attention, passes
 from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, ShapeError
-from cqs.masks import Causal, Dense, SlidingWindow
+from cqs.masks import Causal, Dense, Predicate, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact
 
@@ -311,4 +311,16 @@ def test_the_array_behind_a_read_only_mask_may_change_before_the_backward_pass()
     x, seen = torch.randn(2, 300, 8, requires_grad=True), np.arange(300) < 200
     outputs = [attention(x, x, x, mask=np.broadcast_to(keys, (2, 300, 300))) for keys in (seen, seen.copy())]
     seen[190:] = False
+    torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+def test_the_model_of_a_predicate_is_not_copied_with_the_arrays_of_a_mask() -> None:
+    class Layer(torch.nn.Module):
+        def sees(self, b: int, h: int, i: Any, j: Any) -> Any:
+            return j <= i
+
+    x, layer, seen = torch.randn(2, 40, 8, requires_grad=True), Layer(), torch.ones(40, 40, dtype=torch.bool)
+    layer.auxiliary_loss = x.sum()  # which cannot be copied
+    outputs = attention(x, x, x, mask=Predicate(layer.sees) & seen), attention(x, x, x, is_causal=True)
+    seen[:, 1:] = False
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))

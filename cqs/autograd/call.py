@@ -13,6 +13,7 @@ from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.masks import Mask
+from cqs.masks.algebra import operands_of
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
@@ -169,4 +170,7 @@ def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:
     if mask is None or (is_tensor(mask) and not is_causal_bias(mask)):
         return mask
     rule = as_mask("mask", mask)
-    return deepcopy(rule) if any(x.flags.writeable for array in rule.arrays for x in viewed_by(array)) else rule
+    if not any(x.flags.writeable for array in rule.arrays for x in viewed_by(array)):
+        return rule
+    parts = operands_of(rule)  # one by one: the copy of a `Predicate` of a method would hold a copy of the whole model
+    return type(rule)(*map(_unchanging, parts)) if parts else deepcopy(rule)
