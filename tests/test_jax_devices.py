@@ -54,3 +54,9 @@ def test_a_predicate_must_not_change_before_the_backward_pass() -> None:
     widths[0] = 9
     with pytest.raises(Exception, match="`mask` must not change after it is traced"):
         backward(out)[0].block_until_ready()
+
+
+def test_slopes_may_be_an_array_from_outside_of_the_traced_function() -> None:
+    x, slopes = jax.random.normal(jax.random.key(0), (2, 20, 4)), jax.numpy.array([0.5, 0.25])
+    found = jax.jit(lambda x: cqs.jax.attention(x, x, x, bias=cqs.scores.ALiBi(slopes)))(x)
+    assert (found == cqs.attention(x, x, x, bias=cqs.scores.ALiBi([0.5, 0.25]))).all()

@@ -9,7 +9,7 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import may_have_derivative, namespace_of
+from cqs.backend.arrays import is_of_jax, may_have_derivative, namespace_of
 from cqs.broadcasting import broadcasts
 from cqs.checks import as_index, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
@@ -60,7 +60,8 @@ class ALiBi:
             got = "a tensor that requires one, or is transformed"
             raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
-            numbers = tuple(float(slope) for slope in slopes)
+            # inside `jax.jit`, the elements of a known array would be traced
+            numbers = tuple(float(slope) for slope in (np.asarray(slopes) if is_of_jax(slopes) else slopes))
         except (TypeError, ValueError):
             raise OptionError.of(
                 "slopes", "be numbers, one for each head", repr(slopes), "see ALiBi.standard"
