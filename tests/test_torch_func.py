@@ -125,6 +125,15 @@ def test_a_mapped_call_may_be_recorded() -> None:
     torch.testing.assert_close(recorded(*-inputs), formula(*-inputs))
 
 
+def test_operations_may_be_counted_in_the_gradient_of_a_mapped_call() -> None:
+    from torch.utils.flop_counter import FlopCounterMode
+
+    inputs = numbers(3, 3, 2, N, 4)
+    with FlopCounterMode(display=False):
+        found = func.grad(lambda x: torch.vmap(attention)(*x).sum())(inputs)
+    torch.testing.assert_close(found, func.grad(lambda x: formula(*x).sum())(inputs))
+
+
 def test_a_graph_of_gradients_may_be_made_through_a_checkpoint() -> None:
     from torch.utils.checkpoint import checkpoint
 

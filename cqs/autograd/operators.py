@@ -143,6 +143,8 @@ def attend(
 
 
 def _is_differentiated(x: Array | None) -> bool:
+    while x is not None and torch._C._functorch.is_batchedtensor(x):  # `vmap` may be inside of `grad`
+        x = torch._C._functorch.get_unwrapped(x)
     return x is not None and bool(torch._C._functorch.is_gradtrackingtensor(x))
 
 
