@@ -75,12 +75,13 @@ def test_hashes_of_chunks(shape: tuple[int, ...], chunks: tuple[int, ...]) -> No
     assert peak_of(hashed) <= MIB
 
 
-@pytest.mark.parametrize("shape", [(1023, 8, 1, 512), (8, 1 << 18, 1)])
-def test_the_gradient_of_sink_logits(shape: tuple[int, ...]) -> None:
-    out, logits = ones(shape), np.linspace(0, 1, 8, dtype=np.float32)
-    call = partial(sink_logits_backward, out, out, out[..., 0], logits)
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+@pytest.mark.parametrize("shape", [(1023, 8, 1, 512), (8, 1 << 18, 1), (8, 1000, 256)])
+def test_the_gradient_of_sink_logits(shape: tuple[int, ...], dtype: str) -> None:
+    out, logits = ones(shape, dtype=dtype), np.linspace(0, 1, 8, dtype=np.float32)
+    call = partial(sink_logits_backward, out, out, ones(shape[:-1], dtype=np.promote_types(dtype, "f4")), logits)
     assert np.allclose(call(), -np.exp(logits - 1) * out.size / 8, rtol=1e-3)
-    assert peak_of(call) <= 6 * MIB
+    assert peak_of(call) <= 1.4 * MIB  # less than any budget of a backward pass
 
 
 @pytest.mark.filterwarnings("ignore:Combining a")

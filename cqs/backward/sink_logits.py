@@ -2,7 +2,7 @@
 
 from math import prod
 
-from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, row_dots, without_gradients
+from cqs.backend.arrays import dtype_of, is_on_gpu, namespace_of, plain_arithmetic, row_dots, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backward.source import check_dlse, defined_dlse
 from cqs.broadcasting import broadcasts
@@ -14,6 +14,9 @@ from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace
 
 __all__ = ["sink_logits_backward"]
+
+_BLOCK = 1 << 16  # numbers at a time on a CPU; their temporary arrays fit in the least budget of a backward pass
+_OF_A_ROW = 4  # numbers that a row counts beside those of its output, for its weight and its dot product
 
 
 def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array, dlse: Array | None = None) -> Array:
@@ -79,18 +82,19 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
 def _of_heads(xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None) -> Array:
     """Return the gradient for each head, `(*B, H)`. Temporary arrays are those of some rows of some heads."""
     heads, wide = tuple(lse.shape[:-1]), dtype_of(xp, dtype_name(lse))
-    a_row = max(prod(heads) * out.shape[-1], 1)
-    if a_row > MERGE_BLOCK and max(heads) > 1:
+    a_row, most = max(prod(heads) * (out.shape[-1] + _OF_A_ROW), 1), MERGE_BLOCK if is_on_gpu(lse) else _BLOCK
+    # heads are cut before rows, since a sum that grows by a few rows at a time loses digits
+    if a_row * lse.shape[-1] > most and prod(heads) > 1:
         axis, middle = heads.index(max(heads)), max(heads) // 2
         halves = ((*[slice(None)] * axis, half, ...) for half in (slice(0, middle), slice(middle, None)))
         parts = [_of_heads(xp, dout[i], out[i], lse[i], logits[i], None if dlse is None else dlse[i]) for i in halves]
         return xp.concat(parts, axis=axis)
-    of_heads = xp.zeros(heads, dtype=wide, device=lse.device)
-    for rows in even_cuts(lse.shape[-1], max(MERGE_BLOCK // a_row, 1)):
+    of_heads, zero = (xp.zeros(shape, dtype=wide, device=lse.device) for shape in (heads, ()))
+    for rows in even_cuts(lse.shape[-1], max(most // a_row, 1)):
         block = (..., slice(rows.start, rows.stop))
         block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
         # outputs of 0 add nothing, whatever their gradients: rows that see no key may have NaN there
-        delta = row_dots(xp.where(block_out == 0, xp.zeros_like(block_out), block_dout), block_out, wide)
+        delta = row_dots(xp.where(block_out == 0, zero, block_dout), block_out, wide)
         delta = delta if dlse is None else delta - defined_dlse(xp, dlse[block], lse[block])
         of_heads -= xp.sum(xp.exp(logits - unseeing(xp, lse[block])) * delta, axis=-1)
     return of_heads
