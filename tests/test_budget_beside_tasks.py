@@ -97,3 +97,18 @@ def test_chunks_that_span_the_batch_are_hashed_in_few_reads_each(monkeypatch: py
     monkeypatch.setattr(Computed, "__getitem__", lambda x, index: met.extend(range(16)[index[1]]) or read(x, index))
     assert contents_of(open_input("k", x), MIB) == contents_of(ArrayInput(ones(x.shape)))
     assert len(met) <= 2 * 16
+
+
+class Stored(Computed):
+    """An output whose slices are new arrays."""
+
+    def __setitem__(self, index: Any, rows: np.ndarray) -> None:
+        self._array[index] = rows
+
+
+@pytest.mark.parametrize("wrap", [np.asarray, Stored])
+def test_looking_for_an_overlap_with_one_token_of_many_heads(wrap: Any) -> None:
+    x, out = Computed(ones((512, 32, 1, 128))), wrap(ones((512, 32, 1, 128)))
+    call = partial(attention, x, x, x, out=out, memory="4 MiB")
+    call()
+    assert peak_of(call) <= 4 * MIB

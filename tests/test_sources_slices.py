@@ -48,6 +48,12 @@ def test_the_output_may_not_be_a_view_of_what_is_read() -> None:
     assert np.array_equal(x, X)
 
 
+def test_the_output_may_not_be_a_view_of_later_heads() -> None:
+    x = np.concatenate([X, X])
+    with pytest.raises(OptionError, match="`out` must not share memory with `q`"):
+        cqs.attention(Sliced(x[:2]), X, X, out=x[1:3])
+
+
 class Written(Sliced):
     """An array that is also written by slices."""
 

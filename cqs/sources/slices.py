@@ -1,7 +1,7 @@
 """Arrays on disk of other libraries: any object with `shape`, `dtype` and slicing, such as an h5py dataset."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import prod
@@ -114,8 +114,8 @@ class SliceInput(OnDisk):
 
     @property
     def first(self) -> npt.NDArray[Any] | None:
-        """The first token of all heads, which may be a view of memory. None if that would read a file or compute it."""
-        return self.read(None, 0, min(self.shape[-2], 1)) if _may_be_in_memory(self.array) else None
+        """The first token of all heads, if slices are views of memory. Otherwise None."""
+        return _first_if_viewed(self.array, lambda lead: self.read(lead, 0, min(self.shape[-2], 1)))
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads.
@@ -206,8 +206,15 @@ class _Elsewhere:
         return SliceInput(array, self.name, current)
 
 
-def _may_be_in_memory(array: Any) -> bool:
-    return file_of(array) is None and not is_dask_array(array)
+def _first_if_viewed(array: Any, read: Callable[[tuple[slice, ...]], npt.NDArray[Any]]) -> npt.NDArray[Any] | None:
+    """Return what `read` gives for all heads, unless that would be a copy, which no budget counts.
+
+    Slices are views if one head is in the same place each time that it is read.
+    """
+    if file_of(array) is not None or is_dask_array(array):
+        return None
+    one, every = ((heads,) * (len(array.shape) - 2) for heads in (slice(0, 1), slice(None)))
+    return read(every) if np.may_share_memory(read(one), read(one)) else None
 
 
 def cached_bytes(opened: Iterable[object]) -> int:
@@ -253,7 +260,7 @@ class SliceOutput(OnDisk):
     def first(self) -> npt.NDArray[Any] | None:
         """See `SliceInput.first`. Also None if the array cannot be read before it is written."""
         with suppress(Exception):  # libraries raise errors of any type
-            return np.asarray(self.array[..., :1, :]) if _may_be_in_memory(self.array) else None
+            return _first_if_viewed(self.array, lambda lead: np.asarray(self.array[(*lead, slice(0, 1), slice(None))]))
         return None
 
     def begin(self) -> Self:
