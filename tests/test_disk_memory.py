@@ -1,5 +1,7 @@
 """Zarr arrays and h5py datasets under a budget: measured memory <= projection <= budget."""
 
+import ctypes
+import sys
 import tracemalloc
 from pathlib import Path
 from typing import Any
@@ -92,7 +94,7 @@ def test_one_slice_and_one_piece_hold_what_they_say(layout: tuple[Path, dict[str
 def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=2 * MIB) as file:
         x, y = (file.create_dataset(name, data=X, chunks=(1, 500, 64)) for name in "xy")
-        each = 2 * MIB + 20 * 200  # the cache, and the index of 20 chunks
+        each = 16 * 128_000 + 20 * 200  # the chunks that fit in the cache, and the index of all 20
         assert (X.nbytes, cqs.plan(x, x, x).setting.cached_bytes) == (2_560_000, each)
         assert cqs.plan(x, file["y"], y).setting.cached_bytes == 2 * each
         out = file.create_dataset("out", X.shape, "f4", chunks=(1, 500, 64))
@@ -105,6 +107,42 @@ def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path, h5py: Any)
                 cqs.attention_backward(X, *inputs, X, X[..., 0], memory="1 MiB")
             least.append(float(str(caught.value).split("at least ")[1].split(" MiB")[0]))
         assert least[1] > least[0] + 2
+
+
+class MallocInfo(ctypes.Structure):
+    """What `mallinfo2` of glibc returns."""
+
+    _fields_ = (("counts", ctypes.c_size_t * 10),)
+
+
+def allocated() -> int:
+    """Return the bytes that are allocated by `malloc`. `tracemalloc` does not see those of HDF5."""
+    info = getattr(ctypes.CDLL(None), "mallinfo2", None) if sys.platform == "linux" else None
+    if info is None:
+        pytest.skip("needs glibc")
+    info.restype = MallocInfo
+    counts = info().counts
+    return counts[4] + counts[7]  # mapped, and on the heap
+
+
+@pytest.mark.parametrize(
+    ("shape", "how"),
+    [
+        pytest.param((32, 100, 64), {"chunks": (1, 1024, 64), "maxshape": (32, None, 64)}, id="chunks pass the edge"),
+    ],
+)
+def test_hdf5_keeps_no_more_than_is_counted(tmp_path: Path, shape: tuple[int, ...], how: dict[str, Any]) -> None:
+    x, steps = np.random.default_rng(0).standard_normal(shape, np.float32), range(0, shape[1], 50)
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        dataset = file.create_dataset("x", shape, "f4", **how)
+        for i in steps:
+            dataset[:, i : i + 50] = x[:, i : i + 50]
+    with h5py.File(tmp_path / "x.h5", rdcc_nbytes=8 * MIB) as file:
+        dataset = file["x"]
+        counted, before = cqs.plan(dataset, x, x).setting.cached_bytes, allocated()
+        for i in steps:
+            dataset[:, i : i + 50]
+        assert allocated() - before <= counted + MIB // 2  # buffers of constant size
 
 
 class CountingStore(zarr.storage.MemoryStore):

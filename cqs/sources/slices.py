@@ -51,8 +51,9 @@ def _cache_bytes(array: Any) -> int:
     if chunk is None or file_of(dataset) is None:
         return 0
     n_chunks = prod(-(-n // size) for n, size in zip(array.shape, chunk, strict=True))
-    cached = min(int(dataset.id.get_access_plist().get_chunk_cache()[1]), prod(array.shape) * dataset.dtype.itemsize)
-    return cached + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
+    n_slots, cache_bytes, _ = map(int, dataset.id.get_access_plist().get_chunk_cache())
+    n_kept = min(n_chunks, n_slots, cache_bytes // _chunk_bytes(array))  # whole chunks, even where they pass the edge
+    return n_kept * _chunk_bytes(array) + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
