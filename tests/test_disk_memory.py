@@ -94,7 +94,7 @@ def test_one_slice_and_one_piece_hold_what_they_say(layout: tuple[Path, dict[str
 def test_what_hdf5_keeps_counts_once_for_each_dataset(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=2 * MIB) as file:
         x, y = (file.create_dataset(name, data=X, chunks=(1, 500, 64)) for name in "xy")
-        each = 16 * 128_000 + 20 * 200  # the chunks that fit in the cache, and the index of all 20
+        each = 16 * (128_000 + 400) + 20 * 640  # the chunks that fit in the cache, and the index of all 20
         assert (X.nbytes, cqs.plan(x, x, x).setting.cached_bytes) == (2_560_000, each)
         assert cqs.plan(x, file["y"], y).setting.cached_bytes == 2 * each
         out = file.create_dataset("out", X.shape, "f4", chunks=(1, 500, 64))
@@ -129,6 +129,7 @@ def allocated() -> int:
     ("shape", "how"),
     [
         pytest.param((32, 100, 64), {"chunks": (1, 1024, 64), "maxshape": (32, None, 64)}, id="chunks pass the edge"),
+        pytest.param((4, 2500, 8), {"chunks": (1, 1, 8)}, id="tiny chunks"),
     ],
 )
 def test_hdf5_keeps_no_more_than_is_counted(tmp_path: Path, shape: tuple[int, ...], how: dict[str, Any]) -> None:

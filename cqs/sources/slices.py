@@ -24,7 +24,8 @@ from cqs.types import HeadIndex
 __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
 
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
-_INDEX_BYTES, _MOST_INDEX_BYTES = 200, 9 << 20  # that HDF5 was measured to keep for each chunk, and for all
+_INDEX_BYTES, _MOST_INDEX_BYTES = 640, 14 << 20  # that HDF5 was measured to keep for each chunk, and for all
+_ENTRY_BYTES = 400  # the same for a chunk in its cache, beside the numbers
 
 
 def is_sliceable(x: object) -> bool:
@@ -53,7 +54,7 @@ def _cache_bytes(array: Any) -> int:
     n_chunks = prod(-(-n // size) for n, size in zip(array.shape, chunk, strict=True))
     n_slots, cache_bytes, _ = map(int, dataset.id.get_access_plist().get_chunk_cache())
     n_kept = min(n_chunks, n_slots, cache_bytes // _chunk_bytes(array))  # whole chunks, even where they pass the edge
-    return n_kept * _chunk_bytes(array) + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
+    return n_kept * (_chunk_bytes(array) + _ENTRY_BYTES) + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
