@@ -130,6 +130,8 @@ def allocated() -> int:
     [
         pytest.param((32, 100, 64), {"chunks": (1, 1024, 64), "maxshape": (32, None, 64)}, id="chunks pass the edge"),
         pytest.param((4, 2500, 8), {"chunks": (1, 1, 8)}, id="tiny chunks"),
+        pytest.param((2, 8192, 64), {"chunks": (1, 32, 64), "compression": "gzip"}, id="gzip"),
+        pytest.param((2, 8192, 64), {"chunks": (1, 32, 64), "compression": "gzip", "shuffle": True}, id="shuffled"),
     ],
 )
 def test_hdf5_keeps_no_more_than_is_counted(tmp_path: Path, shape: tuple[int, ...], how: dict[str, Any]) -> None:
@@ -193,7 +195,7 @@ def test_a_chunk_that_is_larger_than_the_budget_is_refused(tmp_path: Path, suffi
     "how", [{}, {"chunks": (1, 1024, 64)}, {"chunks": (2, 777, 33), "compression": "gzip", "compression_opts": 1}]
 )
 def test_h5py(tmp_path: Path, h5py: Any, strategy: str, how: dict[str, Any]) -> None:
-    with h5py.File(tmp_path / "x.h5", "w") as file:
+    with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=MIB if "compression" in how else None) as file:
         inputs = [file.create_dataset(name, data=X, **how) for name in "qkv"]
         out = file.create_dataset("out", X.shape, "f4", **how)
         holds_what_it_says(inputs, memory=16 * MIB, strategy=strategy, is_causal=True, out=out)

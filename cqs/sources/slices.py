@@ -54,7 +54,10 @@ def _cache_bytes(array: Any) -> int:
     n_chunks = prod(-(-n // size) for n, size in zip(array.shape, chunk, strict=True))
     n_slots, cache_bytes, _ = map(int, dataset.id.get_access_plist().get_chunk_cache())
     n_kept = min(n_chunks, n_slots, cache_bytes // _chunk_bytes(array))  # whole chunks, even where they pass the edge
-    return n_kept * (_chunk_bytes(array) + _ENTRY_BYTES) + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
+    # gzip doubles its buffer until a chunk fits, and the cache keeps that buffer; `shuffle` makes a copy that fits
+    is_doubled = dataset.compression == "gzip" and not dataset.shuffle
+    kept = n_kept * ((1 + is_doubled) * _chunk_bytes(array) + _ENTRY_BYTES)
+    return kept + min(_INDEX_BYTES * n_chunks, _MOST_INDEX_BYTES)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
