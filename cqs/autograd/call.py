@@ -80,7 +80,8 @@ def attention(
     workers, memory, mask, is_causal, scale, softcap, bias, sink_logits, engine, strategy
         As in `cqs.attention`. `memory` is the limit for each pass, without what is saved between them. It does not
         count the output of 16-bit tensors and its copy in float32, nor what dropout adds: up to three arrays like the
-        output, and copies of 16-bit q, k, v and a trained bias in float32.
+        output and ten like the log-sum-exp, a second gradient of q, k and a trained bias, and copies of 16-bit q, k, v
+        and a trained bias in float32.
         `sink_logits` and `bias`, or the table of a `cqs.scores.Relative`, may require gradients. The gradient of a bias
         has the shape of the bias or table.
     score_mod : function, optional
