@@ -134,7 +134,9 @@ def allocated() -> int:
         pytest.param((2, 8192, 64), {"chunks": (1, 32, 64), "compression": "gzip", "shuffle": True}, id="shuffled"),
     ],
 )
-def test_hdf5_keeps_no_more_than_is_counted(tmp_path: Path, shape: tuple[int, ...], how: dict[str, Any]) -> None:
+def test_hdf5_keeps_no_more_than_is_counted(
+    tmp_path: Path, h5py: Any, shape: tuple[int, ...], how: dict[str, Any]
+) -> None:
     x, steps = np.random.default_rng(0).standard_normal(shape, np.float32), range(0, shape[1], 50)
     with h5py.File(tmp_path / "x.h5", "w") as file:
         dataset = file.create_dataset("x", shape, "f4", **how)

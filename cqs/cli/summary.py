@@ -8,7 +8,7 @@ from cqs.errors import OptionError
 from cqs.masks import NoMask
 from cqs.schedule import Plan, Traffic
 from cqs.trace import Counters
-from cqs.units import format_bytes, format_count
+from cqs.units import format_bytes, format_count, plural
 
 __all__ = ["LoadSummary", "cut_of", "moved", "plan_json", "plan_rows", "summarize"]
 
@@ -118,9 +118,9 @@ def cut_of(plan: Plan) -> str:
         of_heads = f" for each of {len(plan) // W:,} blocks of {plan.grain.divides}"
     if plan.base is None:
         kind = {"tiles": "a grid of rectangles", "ring": "a ring of key groups", "tree": "a tree over key groups"}
-        return f"{W:,} tasks{of_heads}, {kind[plan.strategy]}"
+        return f"{plural(W, 'task')}{of_heads}, {kind[plan.strategy]}"
     base = f" (base {' '.join(map(str, plan.base))})" if len(plan.base) <= _LONGEST_BASE else ""
-    return f"{W:,} tasks{of_heads}, each with {len(plan.base)} of {W:,} groups{base}"
+    return f"{plural(W, 'task')}{of_heads}, each with {len(plan.base)} of {W:,} groups{base}"
 
 
 def _range(least: int, most: int) -> str:
