@@ -118,8 +118,8 @@ def attention(
     with jax.ensure_compile_time_eval():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
         fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
-    # copy NumPy arrays, so that later changes do not affect the traced function
-    arrays = {name: x if is_of_jax(x) else jax.numpy.array(x) for name, x in arrays.items()}
+    # copy NumPy arrays, so that later changes do not affect the traced function; `jax.numpy.array` may keep a view
+    arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(x)) for name, x in arrays.items()}
     try:
         hash(fixed)
     except TypeError:  # an option is not hashable, such as a mask that contains an array
