@@ -43,9 +43,8 @@ def test_the_examples_of_a_module_give_what_they_say(name: str) -> None:
 
 
 def test_there_are_examples_where_a_reader_starts() -> None:
-    optional = ("cqs.autograd", "cqs.huggingface.carrier", "cqs.kernels.compiled")
-    everywhere = [name for name in MODULES if not name.startswith(optional)]
-    assert sum(len(examples_of(importlib.import_module(name))) for name in everywhere) >= 10
+    core = [name for name in MODULES if name.startswith(("cqs.masks", "cqs.quorum", "cqs.schedule"))]  # need no extra
+    assert sum(len(examples_of(importlib.import_module(name))) for name in core) >= 10
     for value in (cqs.attention, cqs.plan, cqs.difference_cover, cqs.CyclicQuorumSet, cqs.DifferenceCover):
         assert ">>>" in value.__doc__
 
