@@ -2,6 +2,7 @@
 
 import os
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -316,8 +317,8 @@ def test_a_file_that_is_read_in_another_way_is_another_input(tmp_path: Path, qkv
             return super().read(lead, start, stop, *more, **options) * (np.arange(start, stop) != 5)[:, None]
 
     cqs.work(tmp_path / "q.npy", *qkv[1:], workers=7, job=job, tasks=[0])
-    with pytest.raises(OptionError, match="another `q`"):
-        cqs.attention(Patched(tmp_path / "q.npy"), *qkv[1:], job=job)
+    with closing(Patched(tmp_path / "q.npy")) as q, pytest.raises(OptionError, match="another `q`"):
+        cqs.attention(q, *qkv[1:], job=job)
 
 
 def test_the_last_head_of_a_file_may_be_rewritten_without_a_new_time(tmp_path: Path, qkv: Arrays, job: Path) -> None:

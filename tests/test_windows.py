@@ -4,6 +4,7 @@ The simulation needs Linux, where /proc tells which files are open.
 """
 
 import os
+import shutil
 import sys
 import threading
 from collections.abc import Callable
@@ -80,11 +81,13 @@ def _windows(monkeypatch: pytest.MonkeyPatch) -> None:
 
     for name in ("preadv", "pwrite", "posix_fallocate", "sched_getaffinity"):
         monkeypatch.delattr(os, name)
+    monkeypatch.setattr(os, "process_cpu_count", os.cpu_count, raising=False)  # that of Linux asks for the affinity
     for name in ("rename", "replace", "unlink"):
         monkeypatch.setattr(os, name, closed_only(getattr(os, name)))
     monkeypatch.setattr(os, "open", open_file)
     monkeypatch.setattr(os, "fsync", sync_written)
-    monkeypatch.setattr("shutil._use_fd_functions", False)
+    monkeypatch.setattr(shutil, "_use_fd_functions", False)
+    monkeypatch.setattr(shutil, "_rmtree_impl", shutil._rmtree_unsafe, raising=False)  # since Python 3.13
     monkeypatch.setitem(sys.modules, "msvcrt", SimpleNamespace(LK_NBLCK=2, locking=lock))
     monkeypatch.setattr("cqs.sources.files._IS_WINDOWS", True)
 
