@@ -28,29 +28,30 @@ SIZES = {
     **dict.fromkeys(("n_group", "topk_group", "n_shared_experts", "first_k_dense_replace", "bos_token_id"), 1),
     **dict.fromkeys(("sliding_window", "local_attention"), 6),  # fewer than there are tokens
     "num_heads": 4, "hidden_size_per_layer_input": 8, "max_position_embeddings": 128, "max_source_positions": 64,
+    **dict.fromkeys(("index_topk", "indexer_budget"), 8),  # the same for keys that an indexer selects
     "attention_chunk_size": 6, "pad_token_id": 0, "eos_token_id": 2, "decoder_start_token_id": 1,
 }  # fmt: skip
+# They are tried in turn: some models have no grouped heads, and some need the width of their heads, as for M-RoPE
+UNGROUPED = SIZES | {"num_key_value_heads": 4}
+OWN_WIDTHS = {name: n for name, n in UNGROUPED.items() if not name.endswith("head_dim")} | {"hidden_size": 512}
 
 
-def small(config: type) -> Any:
+def small(config: type, sizes: dict[str, int]) -> Any:
     """Return a small configuration of this class. So are the parts that it consists of."""
     names = {*inspect.signature(config).parameters, *getattr(config, "__annotations__", ())}
     parts = {name: part for name, part in getattr(config, "sub_configs", {}).items() if name in names}
-    given = {name: small(part).to_dict() for name, part in parts.items() if part is not transformers.AutoConfig}
-    own_names = {config.attribute_map.get(name, name): size for name, size in SIZES.items()}  # GPT-2 has its own
+    given = {name: small(part, sizes).to_dict() for name, part in parts.items() if part is not transformers.AutoConfig}
+    own_names = {config.attribute_map.get(name, name): size for name, size in sizes.items()}  # GPT-2 has its own
     return config(**{name: size for name, size in own_names.items() if name in names}, **given)
 
 
-def model_of(kind: str) -> Any:
-    """Return a small model whose scores differ, so that a wrong mask shows. Skip the test if there is none."""
-    try:
-        config = small(type(transformers.AutoConfig.for_model(kind)))
-        with torch.device("meta"):
-            n_numbers = sum(x.numel() for x in transformers.AutoModel.from_config(config).parameters())
-        assert n_numbers < 2e7, "it stays large"
-        model = transformers.AutoModel.from_config(config).float().eval()
-    except Exception as error:
-        pytest.skip(f"not made small: {error!r:.90}")
+def model_of(kind: str, sizes: dict[str, int]) -> Any:
+    """Return a small model whose scores differ, so that a wrong mask shows."""
+    config = small(type(transformers.AutoConfig.for_model(kind)), sizes)
+    with torch.device("meta"):
+        n_numbers = sum(x.numel() for x in transformers.AutoModel.from_config(config).parameters())
+    assert n_numbers < 2e7, "it stays large"
+    model = transformers.AutoModel.from_config(config).float().eval()
     for name, x in model.named_parameters():
         if x.ndim > 1 and x.numel() and "embed" not in name:
             torch.nn.init.normal_(x, std=1.5 / math.sqrt(x[0].numel()))
@@ -70,38 +71,47 @@ def inputs_of(model: Any) -> dict[str, Any]:
     return given | ({"decoder_input_ids": tokens[:, :9]} if "decoder_input_ids" in names else {})
 
 
+def output(model: Any, given: dict[str, Any], implementation: str) -> Any:
+    model.set_attn_implementation(implementation)
+    torch.manual_seed(0)
+    with torch.no_grad():
+        return model(**given)[0]
+
+
+def example_of(kind: str) -> tuple[Any, dict[str, Any], Any]:
+    """Return a small model, inputs, and the output of its own attention. Skip the test if there is none."""
+    for sizes in (SIZES, UNGROUPED, OWN_WIDTHS):
+        torch.manual_seed(0)
+        try:
+            model = model_of(kind, sizes)
+            given = inputs_of(model)
+            return model, given, output(model, given, "eager")
+        except Exception as error:
+            reason = f"{error!r:.90}"
+    pytest.skip(f"no small model runs: {reason}")
+
+
 @pytest.mark.thinned(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_outputs_are_those_of_the_models_own_attention(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cqs.huggingface.register()
-    torch.manual_seed(0)
-    model, n_calls = model_of(kind), 0
-    given, attend = inputs_of(model), transformers.AttentionInterface()["cqs"]
+    model, given, expected = example_of(kind)
+    attend, n_calls = transformers.AttentionInterface()["cqs"], 0
 
     def counted(*args: Any, **options: Any) -> Any:
         nonlocal n_calls
         n_calls += 1
         return attend(*args, **options)
 
-    def output(implementation: str) -> Any:
-        model.set_attn_implementation(implementation)
-        torch.manual_seed(0)
-        with torch.no_grad():
-            return model(**given)[0]
-
     monkeypatch.setitem(transformers.AttentionInterface._global_mapping, "cqs", counted)
     try:
-        expected = output("eager")
-    except Exception as error:
-        pytest.skip(f"does not run: {error!r:.90}")
-    try:
-        found = output("cqs")
+        found = output(model, given, "cqs")
     except CQSError as error:
         pytest.skip(f"refused: {error!s:.90}")
     if not n_calls:
         pytest.skip("has attention of its own, or none")
     if distance(found, expected, given) > 1e-3:
-        if distance(output("sdpa"), expected, given) > 1e-3:
+        if distance(output(model, given, "sdpa"), expected, given) > 1e-3:
             pytest.skip("its own implementations differ, too: it takes the best of many candidates")
         pytest.fail(f"outputs differ by {distance(found, expected, given):.2g} of the largest")
 

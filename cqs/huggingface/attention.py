@@ -12,21 +12,15 @@ from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
 from cqs.errors import BackendError, DTypeError, OptionError
+from cqs.huggingface.extras import check_extras, selection_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of
-from cqs.masks import Causal
+from cqs.masks import And, Causal, Mask
 from cqs.schedule import Scheduler
 from cqs.types import Array
 
 __all__ = ["register"]
 
-# Names of tensors that layers may receive, and that do not affect attention. Many models pass on whatever they are
-# called with, so these include what tokenizers return.
-_HARMLESS = (
-    "position_ids", "cache_position", "cu_seq_lens_q", "cu_seq_lens_k", "num_items_in_batch", "labels",
-    "token_type_ids", "special_tokens_mask", "offset_mapping", "length", "overflow_to_sample_mapping", "seq_idx",
-    "shift_labels", "assistant_masks",
-)  # fmt: skip
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
 
@@ -51,8 +45,9 @@ def register(name: str = "cqs", **options: Any) -> None:
 
     Notes
     -----
-    Masks, grouped heads, soft caps, sink logits and position biases of the model are supported. Gradients are computed
-    by `cqs.autograd.attention`, which also applies dropout. No attention weights are returned; use `attention_maps`.
+    Masks, grouped heads, soft caps, sink logits, position biases and keys that an indexer selects are supported.
+    Gradients are computed by `cqs.autograd.attention`, which also applies dropout. No attention weights are returned;
+    use `attention_maps`.
 
     Examples
     --------
@@ -99,19 +94,16 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
         """Compute attention for `(B, H, T, D)`, `(B, G, S, D)` and `(B, G, S, E)`; return it as `(B, T, H, E)`."""
         import torch
 
-        _check(module, extras)
         if query.shape[0] == 1:  # learned queries, for all entries
             query = query.expand(key.shape[0], -1, -1, -1)
-        mask, bias = carried(attention_mask, query.shape[-2], key.shape[-2]), position_bias
+        check_extras(module, query, extras)
+        T, S = query.shape[-2], key.shape[-2]
+        mask = carried(attention_mask, T, S)
         if mask is None and (getattr(module, "is_causal", True) if is_causal is None else is_causal):
-            mask = Causal() if query.shape[-2] > 1 else None
-        elif isinstance(mask, torch.Tensor) and mask.dtype != torch.bool:
-            if not mask.dtype.is_floating_point:
-                rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
-                raise DTypeError.of("attention_mask", rule, str(mask.dtype), remedy)
-            mask, bias = None, mask if bias is None else bias + mask
-        elif isinstance(mask, torch.Tensor) and mask.is_cuda:  # masks are evaluated on the host
-            mask = mask.cpu()
+            mask = Causal() if T > 1 else None
+        mask, bias = _mask_and_bias(mask, position_bias)
+        if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
+            mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
         arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]
@@ -124,6 +116,8 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}
         out, lse = attend(query, key, value, return_lse=True, **scoring, **options)
+        if is_tensor(extras.get("sinks")):
+            out, lse = with_sinks(out, lse, extras["sinks"])
         of_map = {name: x for name, x in options.items() if name != "memory"}  # maps have a budget of their own
         record_map(module, query, key, lse, **scoring, **of_map)
         return out.transpose(1, 2).contiguous(), None
@@ -131,10 +125,22 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
     return attention
 
 
-def _check(module: Any, extras: dict[str, Any]) -> None:
-    """Refuse tensors that may change attention in a way that cqs does not know."""
-    unknown = [name for name, x in extras.items() if is_tensor(x) and name not in _HARMLESS]
-    if unknown:
-        rule = "be left out, since it may change attention in a way that cqs does not know"
-        remedy = "remove it from the inputs; a model that makes it needs another implementation of attention"
-        raise OptionError.of(unknown[0], rule, f"one of {type(module).__name__}", remedy)
+def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask | Array | None, Array | None]:
+    """Return mask and bias as cqs takes them: a mask of numbers is a bias, and booleans are on the host."""
+    import torch
+
+    if not isinstance(mask, torch.Tensor):
+        return mask, bias
+    if mask.dtype == torch.bool:
+        return mask.cpu() if mask.is_cuda else mask, bias
+    if not mask.dtype.is_floating_point:
+        rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
+        raise DTypeError.of("attention_mask", rule, str(mask.dtype), remedy)
+    return None, mask if bias is None else bias + mask
+
+
+def _both(mask: Mask | Array | None, selection: Array) -> Mask | Array:
+    """Return a mask that also hides the keys that are not selected. Two tensors give a tensor, which can be traced."""
+    if mask is None:
+        return selection
+    return mask & selection if is_tensor(mask) else And(mask, selection)

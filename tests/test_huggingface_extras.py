@@ -1,0 +1,94 @@
+"""Tensors that layers of transformers pass beside the mask: keys that an indexer selects, and sinks of each query."""
+
+from typing import Any
+
+import pytest
+
+import cqs
+from cqs.errors import OptionError
+from cqs.huggingface.masks import mask_of
+
+torch = pytest.importorskip("torch")
+transformers = pytest.importorskip("transformers", minversion="5.4")
+
+from test_architectures import KINDS, example_of  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
+
+B, H, T, S = 2, 4, 7, 12
+CAUSAL = torch.arange(S) <= torch.arange(S - T, S)[:, None]
+
+
+def attend(*arguments: Any, **extras: Any) -> Any:
+    cqs.huggingface.register()
+    return transformers.AttentionInterface()["cqs"](torch.nn.Module(), *arguments, **extras)[0].transpose(1, 2)
+
+
+def random(*shapes: tuple[int, ...]) -> list[Any]:
+    torch.manual_seed(0)
+    return [torch.randn(shape, dtype=torch.float64, requires_grad=True) for shape in shapes]
+
+
+def causal_mask(kind: str) -> Any:
+    if kind == "rule":
+        function = transformers.masking_utils.causal_mask_function
+        return mask_of(batch_size=B, q_length=T, kv_length=S, q_offset=S - T, mask_function=function)
+    return CAUSAL if kind == "booleans" else CAUSAL.double().log()
+
+
+def assert_same_with_gradients(found: Any, expected: Any, inputs: list[Any]) -> None:
+    dout = torch.randn_like(expected)
+    torch.testing.assert_close(*((x, *torch.autograd.grad(x, inputs, dout)) for x in (found, expected)))
+
+
+@pytest.mark.parametrize("kind", ["rule", "booleans", "numbers"])
+def test_a_query_sees_the_keys_that_are_selected_and_not_masked(kind: str) -> None:
+    q, k, v = inputs = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8))
+    indices = torch.randint(-1, S + 1, (B, T, 6), dtype=torch.int32)  # with repetitions, and -1 and S for none
+    indices[0, 0], indices[1, 0] = -1, S - 1  # these see no key
+    seen = CAUSAL & (indices[..., None] == torch.arange(S)).any(-2)[:, None]
+    expected = torch.nn.functional.scaled_dot_product_attention(q, k, v, seen)
+    assert_same_with_gradients(attend(q, k, v, causal_mask(kind), indices=indices), expected, inputs)
+
+
+@pytest.mark.parametrize("trained", [slice(None), slice(3, None)], ids=["all", "only the sinks"])
+def test_each_query_may_have_a_sink_of_its_own(trained: slice) -> None:
+    arrays = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8), (B, H, T, 1))
+    q, k, v, sinks = (x if n in range(4)[trained] else x.detach() for n, x in enumerate(arrays))
+    seen = CAUSAL & (torch.arange(T) > 0)[:, None]  # the first query has only its sink
+    scores = torch.cat([(q @ k.mT / 8**0.5).masked_fill(~seen, -torch.inf), sinks], dim=-1)
+    expected = scores.softmax(-1)[..., :-1] @ v
+    assert_same_with_gradients(attend(q, k, v, seen, sinks=sinks), expected, arrays[trained])
+
+
+@pytest.mark.parametrize(
+    ("name", "x"),
+    [("indices", torch.arange(B)), ("indices", torch.zeros(B, T, 3)), ("sinks", torch.zeros(H))],
+    ids=["numbers of texts", "no whole numbers", "sinks of heads"],
+)
+def test_a_known_name_with_another_form_is_refused(name: str, x: Any) -> None:
+    q, k, v = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8))
+    with pytest.raises(OptionError, match=f"`{name}` must be left out, since it may change attention"):
+        attend(q, k, v, None, **{name: x})
+
+
+@pytest.mark.parametrize("kind", ["deepseek_v32", "inkling2_text"])
+def test_gradients_and_maps_are_those_of_the_models_own_attention(kind: str) -> None:
+    if kind not in KINDS:
+        pytest.skip(f"this version of transformers has no {kind}")
+    cqs.huggingface.register()
+    model, given, _ = example_of(kind)
+    tokens = given["input_ids"]
+    model.set_attn_implementation("cqs")
+    with cqs.huggingface.attention_maps(model, rows=21, columns=21) as maps:
+        found = model(tokens)
+    of_tokens, weights = {name: x for name, x in maps if name.endswith("self_attn")}, []  # others attend to layers
+    assert len(of_tokens) > 1
+    for name in of_tokens:
+        model.get_submodule(name).register_forward_hook(lambda layer, given, returned: weights.append(returned[1]))
+    model.set_attn_implementation("eager")
+    own = model(tokens)
+    dout = torch.randn_like(own[0])
+    gradients = [torch.autograd.grad(x[0], model.get_input_embeddings().weight, dout)[0] for x in (found, own)]
+    for x, expected in (gradients, *zip(of_tokens.values(), weights, strict=True)):
+        torch.testing.assert_close(x, expected, rtol=0, atol=1e-3 * float(expected.detach().abs().max()))
