@@ -316,7 +316,7 @@ def _gradients(
     asks_bias = "bias" in differentiated or "table" in differentiated
     named = {}
     if "sink_logits" in differentiated:  # first, while the other gradients take no memory
-        named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse)
+        named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(dout, q, k, v, out, lse, dlse=dlse, **joined, return_dbias=asks_bias)
     return named | dict(zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False))
 

@@ -81,7 +81,10 @@ def test_the_gradient_of_sink_logits(shape: tuple[int, ...], dtype: str) -> None
     out, logits = ones(shape, dtype=dtype), np.linspace(0, 1, 8, dtype=np.float32)
     call = partial(sink_logits_backward, out, out, ones(shape[:-1], dtype=np.promote_types(dtype, "f4")), logits)
     assert np.allclose(call(), -np.exp(logits - 1) * out.size / 8, rtol=1e-3)
-    assert peak_of(call) <= 1.4 * MIB  # less than any budget of a backward pass
+    assert peak_of(call) <= 6 * MIB
+    for memory in (2 * MIB, 4 * MIB):
+        assert peak_of(partial(call, memory=memory)) <= memory
+    assert peak_of(partial(call, memory=0)) <= 1.4 * MIB  # less than any budget of a backward pass
 
 
 @pytest.mark.filterwarnings("ignore:Combining a")

@@ -83,7 +83,9 @@ def backward(
     score_mod: Any = all_options.get("score_mod")  # operators have none
     if leaves_of(score_mod):  # with leaves of its own, which get the gradients of this pass
         all_options["score_mod"] = score_mod = replace(score_mod, function=score_mod.function.anew())
-    of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse) if asks_sinks else None  # while memory is free
+    of_sinks = None
+    if asks_sinks:  # first, while the other gradients take no memory
+        of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse, memory=all_options["memory"])
     gradients: tuple[Array, ...] = attention_backward(
         dout, q, k, v, out, lse, dlse=dlse, return_dbias=asks_bias, **all_options
     )

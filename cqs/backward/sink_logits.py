@@ -2,7 +2,7 @@
 
 from math import prod
 
-from cqs.backend.arrays import dtype_of, is_on_gpu, namespace_of, plain_arithmetic, row_dots, without_gradients
+from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic, row_dots, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backward.source import check_dlse, defined_dlse
 from cqs.broadcasting import broadcasts
@@ -12,14 +12,24 @@ from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace
+from cqs.units import parse_bytes
 
 __all__ = ["sink_logits_backward"]
 
-_BLOCK = 1 << 16  # numbers at a time on a CPU; their temporary arrays fit in the least budget of a backward pass
+_LEAST_BLOCK = 1 << 16  # numbers at a time; their temporary arrays fit in the least budget of a backward pass
+_OF_A_NUMBER = 32  # bytes of temporary arrays, at most
 _OF_A_ROW = 4  # numbers that a row counts beside those of its output, for its weight and its dot product
 
 
-def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array, dlse: Array | None = None) -> Array:
+def sink_logits_backward(
+    dout: Array,
+    out: Array,
+    lse: Array,
+    sink_logits: Array,
+    dlse: Array | None = None,
+    *,
+    memory: int | str | None = None,
+) -> Array:
     r"""Return the gradient of sink logits, given the gradient of the output.
 
     A sink has a weight in each row, but no value. With that weight, :math:`p_i = e^{\mathrm{sink} - l_i}`,
@@ -38,6 +48,9 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
         Sink logits that `cqs.attention` was given. They broadcast to `(*B, H)`.
     dlse : array, `(*B, H, T)`, optional
         Gradient of the loss with respect to `lse`, if the loss depends on it. By default 0.
+    memory : int or str, optional
+        Budget of the backward pass. Temporary arrays take up to 6 MiB; under a smaller budget they take less, down to
+        1.4 MiB, and more time.
 
     Returns
     -------
@@ -46,8 +59,8 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
 
     Raises
     ------
-    ShapeError, DTypeError, BackendError
-        If the arrays do not match.
+    ShapeError, DTypeError, BackendError, OptionError
+        If the arrays do not match, or `memory` is not a number of bytes.
 
     Notes
     -----
@@ -68,10 +81,11 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
     _check(dout, out, lse, sink_logits)
     if dlse is not None:
         check_dlse(dlse, lse)
+    most = MERGE_BLOCK if memory is None else parse_bytes("memory", memory) // _OF_A_NUMBER
     wide = dtype_of(xp, dtype_name(lse))
     with arrays_device(lse), plain_arithmetic():
         logits = xp.broadcast_to(xp.astype(sink_logits, wide, copy=False), tuple(lse.shape[:-1]))
-        of_heads = _of_heads(xp, dout, out, lse, logits[..., None], dlse)
+        of_heads = _of_heads(xp, dout, out, lse, logits[..., None], dlse, min(max(most, _LEAST_BLOCK), MERGE_BLOCK))
         n_more = of_heads.ndim - sink_logits.ndim
         shape = (1,) * n_more + tuple(sink_logits.shape)
         summed = tuple(i for i, n in enumerate(shape) if n == 1)
@@ -79,15 +93,19 @@ def sink_logits_backward(dout: Array, out: Array, lse: Array, sink_logits: Array
         return xp.astype(xp.reshape(gradient, tuple(sink_logits.shape)), sink_logits.dtype, copy=False)
 
 
-def _of_heads(xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None) -> Array:
-    """Return the gradient for each head, `(*B, H)`. Temporary arrays are those of some rows of some heads."""
+def _of_heads(
+    xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None, most: int
+) -> Array:
+    """Return the gradient for each head, `(*B, H)`, from about `most` numbers of the output at a time."""
     heads, wide = tuple(lse.shape[:-1]), dtype_of(xp, dtype_name(lse))
-    a_row, most = max(prod(heads) * (out.shape[-1] + _OF_A_ROW), 1), MERGE_BLOCK if is_on_gpu(lse) else _BLOCK
+    a_row = max(prod(heads) * (out.shape[-1] + _OF_A_ROW), 1)
     # heads are cut before rows, since a sum that grows by a few rows at a time loses digits
     if a_row * lse.shape[-1] > most and prod(heads) > 1:
         axis, middle = heads.index(max(heads)), max(heads) // 2
         halves = ((*[slice(None)] * axis, half, ...) for half in (slice(0, middle), slice(middle, None)))
-        parts = [_of_heads(xp, dout[i], out[i], lse[i], logits[i], None if dlse is None else dlse[i]) for i in halves]
+        parts = [
+            _of_heads(xp, dout[i], out[i], lse[i], logits[i], None if dlse is None else dlse[i], most) for i in halves
+        ]
         return xp.concat(parts, axis=axis)
     of_heads, zero = (xp.zeros(shape, dtype=wide, device=lse.device) for shape in (heads, ()))
     for rows in even_cuts(lse.shape[-1], max(most // a_row, 1)):
