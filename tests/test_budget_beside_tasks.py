@@ -87,6 +87,21 @@ def test_the_gradient_of_sink_logits(shape: tuple[int, ...], dtype: str) -> None
     assert peak_of(partial(call, memory=0)) <= 1.4 * MIB  # less than any budget of a backward pass
 
 
+def test_the_gradient_of_sink_logits_takes_small_slices_where_they_are_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    jnp = pytest.importorskip("jax.numpy")
+    out, lse, sizes = jnp.ones((2, 2, 8192, 64)), jnp.ones((2, 2, 8192)), []
+    sliced = type(out).__getitem__
+
+    def counted(x: Any, index: Any) -> Any:
+        part = sliced(x, index)
+        sizes.append(part.nbytes)
+        return part
+
+    monkeypatch.setattr(type(out), "__getitem__", counted)
+    assert np.allclose(sink_logits_backward(out, out, lse, jnp.ones(2), 2 * lse), -2 * 8192 * (64 - 2))
+    assert max(sizes) <= MIB
+
+
 @pytest.mark.filterwarnings("ignore:Combining a")
 def test_a_compressed_shard_of_tiny_chunks(tmp_path: Path) -> None:
     zarr = pytest.importorskip("zarr")

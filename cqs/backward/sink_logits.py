@@ -85,7 +85,8 @@ def sink_logits_backward(
     wide = dtype_of(xp, dtype_name(lse))
     with arrays_device(lse), plain_arithmetic():
         logits = xp.broadcast_to(xp.astype(sink_logits, wide, copy=False), tuple(lse.shape[:-1]))
-        of_heads = _of_heads(xp, dout, out, lse, logits[..., None], dlse, min(max(most, _LEAST_BLOCK), MERGE_BLOCK))
+        most, heads = min(max(most, _LEAST_BLOCK), MERGE_BLOCK), tuple(map(range, logits.shape))
+        of_heads = _of_heads(xp, dout, out, lse, logits, dlse, most, heads)
         n_more = of_heads.ndim - sink_logits.ndim
         shape = (1,) * n_more + tuple(sink_logits.shape)
         summed = tuple(i for i, n in enumerate(shape) if n == 1)
@@ -94,27 +95,26 @@ def sink_logits_backward(
 
 
 def _of_heads(
-    xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None, most: int
-) -> Array:
-    """Return the gradient for each head, `(*B, H)`, from about `most` numbers of the output at a time."""
-    heads, wide = tuple(lse.shape[:-1]), dtype_of(xp, dtype_name(lse))
-    a_row = max(prod(heads) * (out.shape[-1] + _OF_A_ROW), 1)
+    xp: Namespace, dout: Array, out: Array, lse: Array, logits: Array, dlse: Array | None, most: int,
+    heads: tuple[range, ...],
+) -> Array:  # fmt: skip
+    """Return the gradient for each of some heads of `(*B, H)`, from about `most` numbers of the output at a time."""
+    shape, wide = tuple(map(len, heads)), dtype_of(xp, dtype_name(lse))
+    a_row = max(prod(shape) * (out.shape[-1] + _OF_A_ROW), 1)
     # heads are cut before rows, since a sum that grows by a few rows at a time loses digits
-    if a_row * lse.shape[-1] > most and prod(heads) > 1:
-        axis, middle = heads.index(max(heads)), max(heads) // 2
-        halves = ((*[slice(None)] * axis, half, ...) for half in (slice(0, middle), slice(middle, None)))
-        parts = [
-            _of_heads(xp, dout[i], out[i], lse[i], logits[i], None if dlse is None else dlse[i], most) for i in halves
-        ]
-        return xp.concat(parts, axis=axis)
-    of_heads, zero = (xp.zeros(shape, dtype=wide, device=lse.device) for shape in (heads, ()))
+    if a_row * lse.shape[-1] > most and prod(shape) > 1:
+        axis, middle = shape.index(max(shape)), max(shape) // 2
+        halves = ((*heads[:axis], half, *heads[axis + 1 :]) for half in (heads[axis][:middle], heads[axis][middle:]))
+        return xp.concat([_of_heads(xp, dout, out, lse, logits, dlse, most, half) for half in halves], axis=axis)
+    lead = tuple(slice(x.start, x.stop) for x in heads)  # only blocks are sliced, since slices of JAX are copies
+    of_heads, zero = (xp.zeros(size, dtype=wide, device=lse.device) for size in (shape, ()))
     for rows in even_cuts(lse.shape[-1], max(most // a_row, 1)):
-        block = (..., slice(rows.start, rows.stop))
+        block = (*lead, slice(rows.start, rows.stop))
         block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
         # outputs of 0 add nothing, whatever their gradients: rows that see no key may have NaN there
         delta = row_dots(xp.where(block_out == 0, zero, block_dout), block_out, wide)
         delta = delta if dlse is None else delta - defined_dlse(xp, dlse[block], lse[block])
-        of_heads -= xp.sum(xp.exp(logits - unseeing(xp, lse[block])) * delta, axis=-1)
+        of_heads -= xp.sum(xp.exp(logits[(*lead, None)] - unseeing(xp, lse[block])) * delta, axis=-1)
     return of_heads
 
 
