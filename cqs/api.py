@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import Literal, Never, TypeAlias, Unpack, overload
 
 from cqs.backend import Device
-from cqs.backend.graphs import untraced
+from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.call import abandoned_on_error, prepare_call
 from cqs.engines import Engine
 from cqs.errors import refuse_unknown
@@ -226,7 +226,7 @@ def attention(
         bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=backend, devices=devices, kernel=kernel,
         engine=engine, strategy=strategy, return_lse=return_lse, out=out, job=job, is_run=True,
     )  # fmt: skip
-    with prepared as call, reported as report:
+    with hidden_from_checkpoints(), prepared as call, reported as report:
         report.start(call.plan)
         with (
             abandoned_on_error(call.target.open()) as output,

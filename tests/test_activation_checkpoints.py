@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+import cqs
 from cqs.autograd import attention
 
 torch = pytest.importorskip("torch")
@@ -52,3 +53,22 @@ def test_operations_may_be_counted_in_one_pass_only(counted: str, dtype: Any) ->
     with FlopCounterMode(display=False) if counted == "backward" else nullcontext():
         found = torch.autograd.grad(loss, inputs)
     torch.testing.assert_close(found, torch.autograd.grad(layer(*inputs), inputs))
+
+
+@pytest.mark.skipif(not hasattr(checkpoint, "create_selective_checkpoint_contexts"), reason="an old PyTorch")
+@pytest.mark.parametrize("name", ["attention", "attention_map", "attention_backward"])
+def test_calls_without_gradients_are_hidden_from_a_selective_checkpoint(name: str) -> None:
+    x, places, asked = torch.randn(2, 64, 8), torch.randn(64, 3), []
+    arguments = {"attention": [x] * 3, "attention_map": [x] * 2, "attention_backward": [x] * 5 + [x[..., 0] + 9]}
+
+    def score_mod(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score + (places[i] - places[j]) @ places[0]
+
+    def policy(context: Any, operator: Any, *args: Any, **kwargs: Any) -> bool:
+        asked.append(operator)
+        return False
+
+    keeping, _ = checkpoint.create_selective_checkpoint_contexts(policy)
+    with keeping:
+        getattr(cqs, name)(*arguments[name], score_mod=score_mod)
+    assert torch.ops.aten.mv.default not in asked

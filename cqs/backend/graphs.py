@@ -52,12 +52,14 @@ def is_transformed_by_torch() -> bool:
 
 
 def hidden_from_checkpoints() -> AbstractContextManager[object]:
-    """Hide this thread's operators from a selective checkpoint, if there is one. PyTorch must have been imported.
+    """Hide this thread's operators from a selective checkpoint, if there is one.
 
     It keeps results of operators, and hands them out in the same order when it computes again. But a caller's function
     is checked only the first time, and which blocks a thread gets differs from call to call.
     """
-    modes = (_torch or _find()).utils._python_dispatch
+    modes = sys.modules.get("torch.utils._python_dispatch")
+    if modes is None:
+        return nullcontext()
     is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in modes._get_current_dispatch_mode_stack())
     return modes._disable_current_modes() if is_selective and not is_traced_by_torch() else nullcontext()
 

@@ -13,7 +13,7 @@ import numpy as np
 from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.backend.graphs import untraced
+from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape
 from cqs.backward.budget import BackwardCandidate
@@ -214,7 +214,7 @@ def attention_backward(
         bias=numbers, out=out,
     )  # fmt: skip
     bias = with_numbers(bias, numbers)
-    with ExitStack() as stack:
+    with hidden_from_checkpoints(), ExitStack() as stack:
         inputs = stack.enter_context(closing(open_inputs(q, k, v)))
         opened = {name: stack.enter_context(opened_input(name, x)) for name, x in (("dout", dout), ("out", out))}
         problem = AttentionProblem.of(inputs.q, inputs.k, inputs.v, mask=mask, is_causal=is_causal, scale=scale)

@@ -10,7 +10,7 @@ import cqs.api
 from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.backend.graphs import untraced
+from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.checks import check_inputs, check_listener, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
@@ -134,7 +134,7 @@ def attention_map(
         out=None,
     )  # fmt: skip
     bias = with_numbers(bias, numbers)
-    with ExitStack() as stack:
+    with hidden_from_checkpoints(), ExitStack() as stack:
         inputs = {name: stack.enter_context(opened_input(name, x)) for name, x in (("q", q), ("k", k))}
         problem = AttentionProblem.of(inputs["q"], inputs["k"], inputs["k"], **rule)
         like, xp = like_of(inputs["q"]), namespace_of(**{name: like_of(x) for name, x in inputs.items()})
