@@ -266,3 +266,10 @@ def test_loads_are_counted_in_every_block_of_heads_if_masks_differ(cli: Run) -> 
     loads = plan.loads()
     assert len(loads) > plan.workers
     assert [found["loads"][name] for name in ("least_pairs", "most_pairs")] == [min(loads), max(loads)]
+
+
+def test_loads_of_very_many_blocks_of_heads_are_sampled(cli: Run) -> None:
+    np.save("padding.npy", np.arange(8192) < np.arange(4000, 4064).reshape(-1, 1, 1, 1))
+    line = "plan --tokens 8192 --heads 32 --dim 64 --batch 64 --mask padding.npy --memory 8MiB --kernel numpy --json"
+    loads = json.loads(cli(line)[1])["loads"]
+    assert loads["n_counted"] < 100 < 5_000 < loads["n_tasks"] < 250_000  # all would take seconds

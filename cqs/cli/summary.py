@@ -13,6 +13,7 @@ from cqs.units import format_bytes, format_count, plural
 __all__ = ["LoadSummary", "cut_of", "moved", "plan_json", "plan_rows", "summarize"]
 
 _MOST_TILES = 250_000  # tiles up to which all tasks are counted, in about a second; otherwise a sample is
+_MOST_OF_BLOCKS = 5_000  # the same for blocks of heads whose masks differ, where a tile takes longer
 _SAMPLE = 16  # tasks
 _FEW = 4  # tasks in the sample if each has more than `_MOST_A_TASK` tiles
 _MOST_A_TASK = 10_000
@@ -53,7 +54,8 @@ def summarize(plan: Plan) -> LoadSummary:
     n_tasks, W, p = len(plan), plan.workers, plan.problem
     a_task = W if plan.strategy in ("cqs", "ring") else 1  # tiles
     n = W if p.mask.is_shared else n_tasks  # tasks that may differ
-    n_chosen = n if n * a_task <= _MOST_TILES else min(n, _SAMPLE if a_task <= _MOST_A_TASK else _FEW)
+    most = _MOST_TILES if n == W else _MOST_OF_BLOCKS
+    n_chosen = n if n * a_task <= most else min(n, _SAMPLE if a_task <= _MOST_A_TASK else _FEW)
     chosen = [i * (n - 1) // max(n_chosen - 1, 1) for i in range(n_chosen)]
     counts = [(plan.load(t), plan.held_bytes(t), plan.partial_bytes(t)) for t in map(plan.task, chosen)]
     loads, held_bytes, partial_bytes = zip(*counts, strict=True)
