@@ -1,14 +1,16 @@
 """Graphs of the real cuDNN, built for a description of an H200: this needs its libraries and a `libcuda.so.1`, no GPU.
 
-Without a driver, `libcuda.so.1` may be a stub whose functions all return an error, except `cuLibraryLoadData`, which
-returns 0. cuDNN looks the symbols up, but hardly needs them for a described device. Without `nvidia-cudnn-frontend`, as
-in CI, these tests are skipped; `test_cudnn_kernel.py` runs the same construction on a fake. All of them pass with cuDNN
-9.19 and 9.29, and frontend 1.35.
+Without a driver, `libcuda.so.1` may be a stub whose functions all return an error, except `cuLibraryLoadData` and
+`cuLibraryGetKernel`, which return 0 and a handle that is not null. Without it or `nvidia-cudnn-frontend`, as in CI,
+these tests are skipped; `test_cudnn_kernel.py` runs the same construction on a fake. All of them pass with cuDNN 9.19
+and 9.29, and frontend 1.35.
 """
 
+import ctypes
 import functools
 import itertools
 import json
+import sys
 from typing import Any
 
 import pytest
@@ -52,6 +54,10 @@ H200 = {
 def described_device() -> tuple[Any, dict[str, Any]]:
     """Return the frontend, and the options that build its graphs for an H200; skip the test if that is impossible."""
     cupy = pytest.importorskip("cupy", exc_type=ImportError)
+    try:
+        ctypes.CDLL("nvcuda.dll" if sys.platform == "win32" else "libcuda.so.1")
+    except OSError:
+        pytest.skip("needs a CUDA driver, or a stub of one")
     cupy.cuda.nvrtc.getVersion()
     cudnn = pytest.importorskip("cudnn", exc_type=ImportError)
     try:
