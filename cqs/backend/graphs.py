@@ -1,4 +1,4 @@
-"""Noticing that PyTorch traces a call, and functions that `torch.compile` calls instead of tracing them."""
+"""Noticing that PyTorch traces a call, and keeping `torch.compile` and selective checkpoints out of it."""
 
 import sys
 from collections.abc import Callable
@@ -57,7 +57,7 @@ def hidden_from_checkpoints() -> AbstractContextManager[object]:
     It keeps results of operators, and hands them out in the same order when it computes again. But a caller's function
     is checked only the first time, and which blocks a thread gets differs from call to call.
     """
-    modes = sys.modules.get("torch.utils._python_dispatch")
+    modes = _modes_of(_torch or _find())
     if modes is None:
         return nullcontext()
     is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in modes._get_current_dispatch_mode_stack())
@@ -78,5 +78,10 @@ def _is_compiler_imported() -> bool:
 
 def _is_recorded(torch: Any) -> bool:
     """Whether PyTorch records or replaces its operators, as in `make_fx`, `FakeTensorMode` and `torch.jit.trace`."""
-    modes = getattr(getattr(torch, "utils", None), "_python_dispatch", None)
+    modes = _modes_of(torch)
     return modes is not None and (modes._get_current_dispatch_mode() is not None or torch.jit.is_tracing())
+
+
+def _modes_of(torch: Any) -> Any:
+    """Return PyTorch's module of dispatch modes; None without PyTorch, or while another thread is importing it."""
+    return getattr(getattr(torch, "utils", None), "_python_dispatch", None)
