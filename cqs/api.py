@@ -208,8 +208,7 @@ def attention(
     score of +inf gives NaN. Masked keys never affect a row.
 
     *Determinism.* The same plan gives the same output bit for bit on the same type of processor, for any number of
-    threads and any order of tasks. The only exception is a task that runs out of memory and is divided: its last bits
-    may differ.
+    threads and any order of tasks. A task that runs out of memory and is divided may differ in its last bits.
 
     Examples
     --------

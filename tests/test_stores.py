@@ -1,6 +1,7 @@
 """Arrays in object stores and in other files than their own: what they are compared with, and what errors say."""
 
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -89,10 +90,12 @@ def test_a_store_that_fails_is_tried_again_later_and_not_written_again() -> None
 
 def test_an_attribute_may_be_set_during_a_run(tmp_path: Path) -> None:
     group, n_events = stored(str(tmp_path / "x.zarr"), zarr_format=2), []
+    lock = threading.Lock()  # events come from several threads, and Zarr 3.1.0 writes a file in place
 
     def annotate(event: object) -> None:
-        n_events.append(None)
-        zarr.open_group(str(tmp_path / "x.zarr"))["v"].attrs["n"] = len(n_events)
+        with lock:
+            n_events.append(None)
+            zarr.open_group(str(tmp_path / "x.zarr"))["v"].attrs["n"] = len(n_events)
 
     found = cqs.attention(group["q"], group["k"], group["v"], memory="4 MiB", on_event=annotate)
     np.testing.assert_allclose(found, EXACT, atol=1e-5)
