@@ -61,7 +61,7 @@ class ALiBi:
             raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
             # inside `jax.jit`, the elements of a known array would be traced
-            numbers = tuple(float(slope) for slope in (np.asarray(slopes) if is_of_jax(slopes) else slopes))
+            numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_of_jax(slopes) else slopes))
         except (TypeError, ValueError):
             raise OptionError.of(
                 "slopes", "be numbers, one for each head", repr(slopes), "see ALiBi.standard"
