@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 from systems import IS_WINDOWS
 
-pytest.importorskip("torch")
+import cqs.autograd
+from cqs.errors import BackendError
+
+torch = pytest.importorskip("torch")
 
 _RANK = """
 import sys
-from functools import partial
 import torch
 from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -25,11 +27,19 @@ class Layer(nn.Module):
     def __init__(self, attend, is_reentrant):
         super().__init__()
         self.attend, self.is_reentrant, self.projection = attend, is_reentrant, nn.Linear(16, 48)
+        self.bias = nn.Parameter(torch.randn(2, 40, 40))
 
     def forward(self, x):
         q, k, v = self.projection(x).unflatten(-1, (3, 2, 8)).permute(2, 0, 3, 1, 4)
-        attend = partial(self.attend, is_causal=True)
-        return checkpoint(attend, q, k, v, use_reentrant=self.is_reentrant).square().mean()
+        return checkpoint(self.attend, q, k, v, self.bias, use_reentrant=self.is_reentrant).square().mean()
+
+
+def by_torch(q, k, v, bias):
+    return nn.functional.scaled_dot_product_attention(q, k, v, bias + torch.full((40, 40), -torch.inf).triu(1))
+
+
+def by_cqs(q, k, v, bias):
+    return attention(q, k, v, bias=bias, is_causal=True)
 
 
 def layer(attend, is_reentrant=False):
@@ -40,14 +50,14 @@ def layer(attend, is_reentrant=False):
 rank, store = int(sys.argv[1]), sys.argv[2]
 distributed.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
 batches = torch.randn(2, 3, 40, 16, generator=torch.Generator().manual_seed(1))
-alone = layer(nn.functional.scaled_dot_product_attention)
+alone = layer(by_torch)
 (sum(map(alone, batches)) / 2).backward()
 for name in ("replicated", "sharded"):
-    own = layer(attention, is_reentrant=name == "replicated")
+    own = layer(by_cqs, is_reentrant=name == "replicated")
     if name == "replicated":
         model = DistributedDataParallel(own)
     else:
-        model = fully_shard(own, mesh=init_device_mesh("cpu", (2,)))
+        model = fully_shard(own, mesh=init_device_mesh("cpu", (2,)), reshard_after_forward=True)
     model(batches[rank]).backward()
     for found, expected in zip(own.parameters(), alone.parameters(), strict=True):
         gradient = found.grad if name == "replicated" else found.grad.full_tensor()
@@ -67,3 +77,26 @@ def test_gradients_of_two_processes_are_those_of_one(tmp_path: Path) -> None:
     for process in ranks:
         out, err = process.communicate(timeout=300)
         assert out == "replicated equal\nsharded equal\n", err
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_parameters_may_be_freed_and_gathered_again_between_the_passes(dtype: object) -> None:
+    shapes = {"q": (2, 9, 4), "k": (2, 9, 4), "v": (2, 9, 4), "bias": (9, 9), "sink_logits": (2,)}
+    given = {name: torch.randn(shape, dtype=dtype, requires_grad=True) for name, shape in shapes.items()}
+    copies = {name: x.detach().clone().requires_grad_() for name, x in given.items()}
+    loss = cqs.autograd.attention(**given).square().sum()
+    for name, x in given.items():
+        x.untyped_storage().resize_(0).resize_(x.nbytes)
+        x.data.copy_(copies[name])
+    (loss + cqs.autograd.attention(**copies).square().sum()).backward()
+    for name, x in given.items():
+        assert torch.equal(x.grad, copies[name].grad)
+        x.untyped_storage().resize_(0)
+
+
+def test_a_parameter_that_is_still_freed_is_refused() -> None:
+    x, bias = torch.randn(2, 9, 4), torch.randn(9, 9, requires_grad=True)
+    loss = cqs.autograd.attention(x, x, x, bias=bias).sum()
+    bias.untyped_storage().resize_(0)
+    with pytest.raises(BackendError, match=r"`bias` must .* its memory was freed"):
+        loss.backward()

@@ -173,10 +173,24 @@ def _cpu_tensor_as_numpy(tensor: Array) -> Array:
     import torch
 
     if tensor.dtype != torch.bfloat16:
-        return tensor.detach().numpy()
+        return _alias(tensor.detach()).numpy()
     import ml_dtypes
 
-    return tensor.detach().view(torch.int16).numpy().view(ml_dtypes.bfloat16)
+    return _alias(tensor.detach().view(torch.int16)).numpy().view(ml_dtypes.bfloat16)
+
+
+def _alias(tensor: Array) -> Array:
+    """Return a tensor with the same memory, and a storage of its own.
+
+    `numpy()` forbids for ever to resize a storage, and that is how `fully_shard` frees parameters.
+    """
+    import torch
+
+    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
+        return tensor  # which may have no memory of its own
+    if tensor.numel() and not tensor.untyped_storage().nbytes():  # `numpy()` would return arbitrary numbers
+        raise BufferError("its memory was freed, as `fully_shard` does outside of the module of a parameter")
+    return torch.utils.dlpack.from_dlpack(torch.utils.dlpack.to_dlpack(tensor))
 
 
 def _numpy_as_tensor(array: Array) -> Array:
