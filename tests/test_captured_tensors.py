@@ -316,3 +316,20 @@ def test_a_hidden_value_that_is_no_number_does_not_reach_captured_tensors() -> N
     options = {"mask": (torch.arange(20) != 5)[None], "score_mod": lambda score, b, h, i, j: score * factor}
     found, wanted = (torch.autograd.grad(attention(q, k, x, **options).sum(), factor) for x in (spoilt, v))
     torch.testing.assert_close(found, wanted)
+
+
+@pytest.mark.parametrize("draw", [torch.nn.Dropout(1e-6), lambda w: w * (torch.rand_like(w) > 1e-6)])
+def test_random_numbers_are_refused_even_if_they_seldom_show(draw: Callable[[Any], Any]) -> None:
+    x, w = torch.randn(2, 12, 4), torch.ones(2, requires_grad=True)
+    with pytest.raises(OptionError, match=r"same answers in both passes, got a function that calls `(dropout|rand_)"):
+        attention(x, x, x, score_mod=lambda score, b, h, i, j: score * draw(w)[h])
+
+
+def test_random_operations_are_allowed_if_their_results_stay() -> None:
+    x, w = torch.randn(2, 12, 4), torch.ones(2, requires_grad=True)
+    idle, once = torch.nn.Sequential(torch.nn.Dropout(0), torch.nn.Dropout().eval()), cache(lambda: torch.rand(12))
+
+    def function(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score * idle(w)[h] + once()[j] + torch.rand(12, generator=torch.Generator().manual_seed(0))[j]
+
+    assert torch.autograd.grad(attention(x, x, x, score_mod=function).sum(), w)[0].all()

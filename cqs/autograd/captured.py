@@ -23,6 +23,7 @@ from cqs.types import Array
 __all__ = ["CapturingMod", "Uses", "prepared"]
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
+_RANDOM = ("rand", "rand_like", "randn", "randn_like", "randint", "randint_like", "bernoulli", "bernoulli_")
 
 
 class CapturingMod(Capturing):
@@ -72,6 +73,10 @@ class Uses:
         if any(map(is_dual, noticed.used.values())):
             rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
             raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
+        if noticed.random and self._notice(heads).random:  # twice, since it may draw once and keep the numbers
+            rule, got = "give the same answers in both passes", f"a function that calls `{noticed.random}`"
+            remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
+            raise OptionError.of("score_mod", rule, got, remedy)
         self.trained = list(noticed.found.values())
         self._versions = [x._version for x in self.trained]
         self._copies = [(x, x._version, x.clone()) for x in noticed.used.values() if _is_small_constant(x)]
@@ -107,8 +112,8 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     Raises
     ------
     OptionError
-        If it is refused by `checked_score_mod`, or cannot be differentiated. Also if it captures tensors that require
-        gradients, and the engine sends tasks to other processes, which have copies of them.
+        If it is refused by `checked_score_mod`, is random, or cannot be differentiated. Also if it captures tensors
+        that require gradients, and the engine sends tasks to other processes, which have copies of them.
     """
     if not torch.is_grad_enabled() or not callable(score_mod) or is_empty(problem):
         return checked_score_mod(score_mod, q, problem, of_tensors=True), None
@@ -138,6 +143,13 @@ def _noticed(
     return noticing
 
 
+def _is_random(name: str, options: dict[str, Any]) -> bool:
+    """Whether an operation is a usual one that draws from PyTorch's generator. Its results need not show that."""
+    if "dropout" in name:
+        return bool(options.get("training") and options.get("p"))
+    return name in _RANDOM and options.get("generator") is None
+
+
 class _Noticing(TorchFunctionMode):
     """Notes the tensors that are `used`, and that no operation has made. Those that get gradients are `found`."""
 
@@ -146,11 +158,14 @@ class _Noticing(TorchFunctionMode):
         self.used: dict[int, Array] = {}
         self.found: dict[int, Array] = {}
         self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
+        self.random = ""  # name of an operation that has drawn random numbers
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
         inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
-        new = tensors_in(result)
+        new, name = tensors_in(result), getattr(func, "__name__", "")
+        if _is_random(name, kwargs or {}):
+            self.random = name
         used = {id(x): x for x in inputs if id(x) not in self.made}
         self.used |= used
         if any(x.requires_grad for x in new):
