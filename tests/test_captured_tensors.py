@@ -1,5 +1,6 @@
 """Tensors that functions of scores use get the gradients of the formula."""
 
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -10,13 +11,16 @@ import pytest
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
 from cqs.masks import Causal, KeyLengths, Predicate
+from cqs.problem import AttentionProblem
 from cqs.scores.score_mod_gradients import CapturedSums
 
 torch = pytest.importorskip("torch")
 
+from torch.nn.utils import prune  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from cqs.autograd import attention  # noqa: E402
+from cqs.autograd.captured import Uses  # noqa: E402
 
 B, H, G, T = 2, 3, 1, 150
 
@@ -333,3 +337,20 @@ def test_random_operations_are_allowed_if_their_results_stay() -> None:
         return score * idle(w)[h] + once()[j] + torch.rand(12, generator=torch.Generator().manual_seed(0))[j]
 
     assert torch.autograd.grad(attention(x, x, x, score_mod=function).sum(), w)[0].all()
+
+
+def test_a_weight_that_a_hook_stores_in_each_call_is_not_that_of_another_thread() -> None:
+    torch.manual_seed(0)
+    x, layer = torch.randn(4, 300, 4), prune.l1_unstructured(torch.nn.Linear(1, 4, bias=False), "weight", 1)
+    layer.register_forward_pre_hook(lambda *_: time.sleep(0.002))  # so that the other thread stores its own
+
+    def function(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score + layer((i - j)[..., None] / 100)[..., h]
+
+    outputs = (attention(x, x, x, score_mod=function, engine=LocalEngine(n)) for n in (1, 2))
+    torch.testing.assert_close(*(torch.autograd.grad(out.square().sum(), layer.weight_orig) for out in outputs))
+
+
+def test_threads_need_not_take_turns_for_a_function_that_stores_nothing() -> None:
+    q, k, v = inputs()
+    assert not Uses(Model().score_mod(), q, AttentionProblem.of(q, k, v)).stores

@@ -1,10 +1,12 @@
 """Tensors that a `score_mod` captures, and that require gradients. Imported on first use, since it needs PyTorch."""
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import prod
+from threading import Lock
 from typing import Any
+from weakref import ref
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -38,20 +40,24 @@ class CapturingMod(Capturing):
         The `score_mod`.
     tensors : iterable of tensor
         Tensors that it uses, and that require gradients.
+    turn : context manager
+        Entered for each call: a lock if threads must take turns.
     """
 
-    def __init__(self, function: Callable[..., Array], tensors: Iterable[Array]) -> None:
-        self.function, self.tensors = function, tuple(tensors)
+    def __init__(
+        self, function: Callable[..., Array], tensors: Iterable[Array], turn: AbstractContextManager[object]
+    ) -> None:
+        self.function, self.tensors, self._turn = function, tuple(tensors), turn
         self.leaves = tuple(x.detach().requires_grad_() for x in self.tensors)
 
     def anew(self) -> "CapturingMod":
         """Return the same with other leaves."""
-        return CapturingMod(self.function, self.tensors)
+        return CapturingMod(self.function, self.tensors, self._turn)
 
     def __call__(self, scores: Array, *indices: Any) -> Array:
         """Call the function."""
         replacements = self.leaves if torch.is_grad_enabled() else [x.detach() for x in self.leaves]
-        with _Replacing({id(x): replacement for x, replacement in zip(self.tensors, replacements, strict=True)}):
+        with self._turn, _Replacing(dict(zip(map(id, self.tensors), replacements, strict=True))):
             return self.function(scores, *indices)
 
 
@@ -64,6 +70,9 @@ class Uses:
     ----------
     trained : list of tensor
         Those that require gradients.
+    stores : bool
+        Whether the function stores what it computes of these, as the hooks of pruning and `weight_norm` do. A thread
+        could then use what another has stored, which may have no history, and lose gradients.
     """
 
     def __init__(self, score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
@@ -77,7 +86,7 @@ class Uses:
             rule, got = "give the same answers in both passes", f"a function that calls `{noticed.random}`"
             remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
             raise OptionError.of("score_mod", rule, got, remedy)
-        self.trained = list(noticed.found.values())
+        self.trained, self.stores = list(noticed.found.values()), noticed.release()
         self._versions = [x._version for x in self.trained]
         self._copies = [(x, x._version, x.clone()) for x in noticed.used.values() if _is_small_constant(x)]
         self._needed: set[int] = set()
@@ -121,7 +130,8 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     if uses.trained and not isinstance(engine, LocalEngine):
         rule = "be a `LocalEngine` if `score_mod` uses tensors that require gradients"
         raise OptionError.of("engine", rule, repr(engine), "leave it out, or `detach` them")
-    function = CapturingMod(score_mod, uses.trained) if uses.trained else score_mod
+    turn = Lock() if uses.stores else nullcontext()
+    function = CapturingMod(score_mod, uses.trained, turn) if uses.trained else score_mod
     checked = checked_score_mod(function, q, problem, of_tensors=True)
     check_differentiable(checked, q, problem)
     return checked, uses
@@ -159,6 +169,12 @@ class _Noticing(TorchFunctionMode):
         self.found: dict[int, Array] = {}
         self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
         self.random = ""  # name of an operation that has drawn random numbers
+
+    def release(self) -> bool:
+        """Let go of the tensors that were made. Return whether one that requires gradients is kept elsewhere."""
+        made = [ref(x) for x in self.made.values() if x.requires_grad]
+        self.made.clear()
+        return any(x() is not None for x in made)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
