@@ -1,6 +1,7 @@
 """Arrays in object stores and in other files than their own: what they are compared with, and what errors say."""
 
 import os
+import pickle
 import threading
 from pathlib import Path
 from typing import Any
@@ -201,3 +202,11 @@ def test_a_dataset_is_guarded_behind_a_view_of_another_dtype(tmp_path: Path, h5p
         os.utime(tmp_path / "k.h5")
         with pytest.raises(SourceError, match="changed while it was read"):
             source.read(None, 0, 1)
+
+
+def test_an_array_in_the_memory_of_fsspec_is_not_sent_to_other_processes(tmp_path: Path) -> None:
+    pytest.importorskip("fsspec")
+    k = zarr.create_array(f"memory://{tmp_path.name}", data=K)
+    np.testing.assert_allclose(cqs.attention(Q, k, V), EXACT, atol=1e-5)
+    with pytest.raises(SourceError, match="`k` must be readable in other processes, got an array at memory://"):
+        pickle.dumps(cqs.sources.open_input("k", k))

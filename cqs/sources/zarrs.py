@@ -327,8 +327,12 @@ def _to_send(array: Any, name: str) -> Any:
     Raises
     ------
     SourceError
-        If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it.
+        If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it. Also if it is
+        in fsspec's memory, of which each process has its own: its chunks would count as missing there.
     """
+    if getattr(getattr(array.store, "fs", None), "protocol", None) == "memory":
+        rule, got = "be readable in other processes", "an array at memory://"
+        raise SourceError.of(name, rule, got, "give `array[...]`, or store it in files")
     is_zip = isinstance(array.store, import_zarr().storage.ZipStore)
     modes = getattr(array.store, "_zmode", None), getattr(getattr(array.store, "_zf", None), "mode", None)
     if is_zip and not {"w", "x"}.isdisjoint(modes):  # newer versions of Zarr only tell by the open file
