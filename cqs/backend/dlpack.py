@@ -188,6 +188,8 @@ def _alias(tensor: Array) -> Array:
 
     if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
         return tensor  # which may have no memory of its own
+    if tensor.is_neg():  # DLPack would lose its sign
+        return tensor
     if tensor.numel() and not tensor.untyped_storage().nbytes():  # `numpy()` would return arbitrary numbers
         raise BufferError("its memory was freed, as `fully_shard` does outside of the module of a parameter")
     return torch.utils.dlpack.from_dlpack(torch.utils.dlpack.to_dlpack(tensor))
