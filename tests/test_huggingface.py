@@ -330,8 +330,8 @@ def test_what_cqs_does_not_know_is_refused() -> None:
     attend, q = transformers.AttentionInterface()["cqs"], torch.zeros(1, 2, 4, 8)
     attend(torch.nn.Module(), q, q, q, None, position_ids=torch.arange(4)[None], use_cache=True, sliding_window=3)
     attend(torch.nn.Module(), q, q, q, None, shift_labels=torch.arange(4)[None], assistant_masks=torch.ones(1, 4))
-    with pytest.raises(OptionError, match="`sinks` must be left out"):
-        attend(torch.nn.Module(), q, q, q, None, sinks=torch.zeros(1, 2, 4, 1))
+    with pytest.raises(OptionError, match="`block_indices` must be left out"):
+        attend(torch.nn.Module(), q, q, q, None, block_indices=torch.zeros(1, 2, 4, 1, dtype=torch.long))
     with pytest.raises(DTypeError, match="`attention_mask` must be booleans, or numbers"):
         attend(torch.nn.Module(), q, q, q, torch.ones(1, 1, 4, 4, dtype=torch.long))
 
