@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import shutil
 import threading
 from pathlib import Path
 from typing import Any
@@ -210,3 +211,56 @@ def test_an_array_in_the_memory_of_fsspec_is_not_sent_to_other_processes(tmp_pat
     np.testing.assert_allclose(cqs.attention(Q, k, V), EXACT, atol=1e-5)
     with pytest.raises(SourceError, match="`k` must be readable in other processes, got an array at memory://"):
         pickle.dumps(cqs.sources.open_input("k", k))
+
+
+class Renaming(zarr.storage.WrapperStore):
+    """A store whose files are not where those of the store inside it would be."""
+
+    async def get(self, key: str, *arguments: Any, **options: Any) -> Any:
+        return await self._store.get(f"inner/{key}", *arguments, **options)
+
+
+def indirect(kind: str, path: Path) -> Any:
+    if kind == "fsspec":
+        pytest.importorskip("fsspec")
+        return zarr.storage.FsspecStore.from_url(f"local://{path}")
+    return zarr.storage.WrapperStore(zarr.storage.LocalStore(path))
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "fsspec"])
+def test_a_directory_is_guarded_behind_another_store(kind: str, tmp_path: Path) -> None:
+    group = stored(tmp_path / "x")
+    for path in (tmp_path / "x").rglob("*"):
+        os.utime(path, (0, 0))  # the clock of files is coarse
+    k = zarr.open_array(indirect(kind, tmp_path / "x"), path="k")
+    with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+        cqs.attention(Q, k, V, out=group["k"])
+    sent = pickle.dumps(cqs.sources.open_input("k", k))
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 9), K[:, :9])
+    group["k"][...] = V
+    with pytest.raises(SourceError, match="`k` changed while it was read"):
+        pickle.loads(sent).read(None, 0, 9)
+    shutil.rmtree(tmp_path / "x")  # as on a machine that does not share the disk
+    with pytest.raises(SourceError, match="`k` cannot be read: there is no"):
+        pickle.loads(sent).read(None, 0, 9)
+
+
+def test_a_process_that_does_not_see_a_store_does_not_read_fill_values(tmp_path: Path) -> None:
+    stored(tmp_path / "inner")
+    k = zarr.open_array(Renaming(zarr.storage.LocalStore(tmp_path)), path="k", mode="r+")
+    sent = pickle.dumps(cqs.sources.open_input("k", k))
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 9), K[:, :9])
+    shutil.rmtree(tmp_path / "inner")
+    with pytest.raises(SourceError, match=r"`k` cannot be read: .* has no array that .* can open; store it where"):
+        pickle.loads(sent).read(None, 0, 9)
+
+
+@pytest.mark.parametrize("name", ["k", "out"])
+def test_chunks_of_several_shapes_are_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def irregular(array: zarr.Array) -> None:  # as in the versions of Zarr that have such arrays
+        raise NotImplementedError
+
+    array = stored(zarr.storage.MemoryStore())["k"]
+    monkeypatch.setattr(zarr.Array, "shards", property(irregular))
+    with pytest.raises(SourceError, match=f"`{name}` must have a regular grid of chunks"):
+        cqs.attention(**{"q": Q, "k": K, "v": V, name: array})

@@ -24,7 +24,8 @@ from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of
 from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, may_replace, output_chunks
-from cqs.sources.zarrs import ZarrInput, is_zarr_path
+from cqs.sources.zarr_stores import is_zarr_path
+from cqs.sources.zarrs import ZarrInput
 from cqs.types import Array
 
 __all__ = ["NOWHERE", "Target", "like_of", "open_input", "open_inputs", "open_output", "opened_input"]

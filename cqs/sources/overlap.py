@@ -15,7 +15,7 @@ from cqs.sources.arrays import ArrayInput
 from cqs.sources.hdf5 import dataset_of, file_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.source import Input
-from cqs.sources.zarrs import directory_of
+from cqs.sources.zarr_stores import directory_of
 
 __all__ = ["is_in", "refuse_shared"]
 

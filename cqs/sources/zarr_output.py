@@ -17,7 +17,8 @@ from cqs.sources.files import hold, reason_of, release, rename, unfinished_of
 from cqs.sources.marks import mark
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.pieces import bounds_of, grown, pieces
-from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, directory_of, import_zarr, layout_of, read_again
+from cqs.sources.zarr_stores import directory_of, import_zarr, read_again
+from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
 
 __all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "may_replace", "output_chunks"]
@@ -69,7 +70,7 @@ class ZarrOutput(OnDisk):
     @classmethod
     def of(cls, array: Any) -> Self:
         """Wrap an array as an output. It is not modified before `begin`."""
-        return cls(array, layout_of(array))
+        return cls(array, layout_of(array, "out"))
 
     @property
     def where(self) -> str:
@@ -193,7 +194,7 @@ class ZarrFileOutput(ZarrOutput):
             if not isinstance(error, Exception):
                 raise
             raise _failed(str(target), error) from error
-        return cls(array, layout_of(array), target, [lock])
+        return cls(array, layout_of(array, "out"), target, [lock])
 
     def finish(self) -> Any:
         """Wait until all data is on disk, rename the directory to its final name, and return the array, read-only.

@@ -7,36 +7,24 @@ import hashlib
 import io
 import os
 import platform
-from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 
-from cqs.errors import BackendError, SourceError
+from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
+from cqs.sources.zarr_stores import directory_of, import_zarr, read_again, to_send
 from cqs.types import HeadIndex
 
-__all__ = [
-    "A_CHUNK",
-    "A_FILE",
-    "PLAIN_WRITE",
-    "Layout",
-    "ZarrInput",
-    "directory_of",
-    "import_zarr",
-    "is_zarr_path",
-    "layout_of",
-    "read_again",
-]
+__all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of"]
 
 _AT_ONCE, _MOST_AT_ONCE = 512 << 10, 4  # most bytes, and number, of small chunks to read together; by far the fastest
 A_CHUNK = 24_000  # bytes of Python objects for each chunk that is read or written
@@ -49,30 +37,6 @@ _INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is
 _LEAN_CODECS = ("ZstdCodec", "BloscCodec", "Crc32cCodec", "TransposeCodec", "Zstd", "Blosc")
 PLAIN_WRITE = 5
 _PLAIN, _ONE_CODEC, _CODECS, _WASTEFUL = (3, PLAIN_WRITE), (4, 6), (5, 7), (9, 11)
-
-
-def import_zarr() -> ModuleType:
-    """Import Zarr.
-
-    Raises
-    ------
-    BackendError
-        If Zarr is missing or older than version 3.
-    """
-    try:
-        import zarr
-    except ImportError:
-        raise BackendError('Zarr arrays need the package zarr; `pip install "cqs-attention[zarr]"`') from None
-    if int(zarr.__version__.partition(".")[0]) < 3:
-        raise BackendError(
-            f'Zarr arrays need zarr 3 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
-        )
-    return zarr
-
-
-def is_zarr_path(path: str | os.PathLike[str]) -> bool:
-    """Whether a path stands for a Zarr array, existing or not: it is a directory, or has a part that ends in .zarr."""
-    return os.path.isdir(path) or any(part.endswith(".zarr") for part in Path(path).parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +63,19 @@ class Layout:
     write_bytes: int
 
 
-def layout_of(array: Any) -> Layout:
-    """Return the layout of a Zarr array."""
-    chunks, shards, itemsize = tuple(array.chunks), array.shards, np.dtype(array.dtype).itemsize
+def layout_of(array: Any, name: str) -> Layout:
+    """Return the layout of a Zarr array.
+
+    Raises
+    ------
+    SourceError
+        If its chunks or shards differ in shape.
+    """
+    try:
+        chunks, shards, itemsize = tuple(array.chunks), array.shards, np.dtype(array.dtype).itemsize
+    except NotImplementedError:
+        remedy = "use an array whose `chunks` and `shards` are one number for each axis"
+        raise SourceError.of(name, "have a regular grid of chunks", "a rectilinear one", remedy) from None
     files = tuple(shards or chunks)
     # chunks of a shard can be read individually, unless the shard as a whole is compressed
     n_codecs = len(getattr(array.metadata, "codecs", ()))
@@ -137,12 +111,6 @@ def _multiples(array: Any) -> tuple[int, int]:
     return _ONE_CODEC if codecs else _PLAIN
 
 
-def directory_of(array: Any) -> Path | None:
-    """Return the local directory of a Zarr array, or None if it is stored elsewhere."""
-    root = getattr(array.store, "root", None)
-    return Path(root) / array.path if isinstance(root, (str, Path)) else None
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class ZarrInput(OnDisk):
     """A Zarr array as input. Slices are copied into memory in pieces that follow chunk boundaries.
@@ -165,6 +133,8 @@ class ZarrInput(OnDisk):
     name: str
     layout: Layout
     _before: list["_Before"] = field(default_factory=list)
+    _has_metadata: bool = False  # whether the process that opened the array could read it from the store
+    _unchecked: list[bool] = field(default_factory=list)  # not empty until another process has done so, too
 
     is_staged: bool = field(default=True, init=False)
 
@@ -175,10 +145,11 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If the array is marked as an incomplete output.
+            If the array is marked as an incomplete output, or its chunks differ in shape.
         """
-        refuse_unfinished(read_again(array), name)
-        return cls(array, name, layout_of(array))
+        current = read_again(array)
+        refuse_unfinished(current, name)
+        return cls(array, name, layout_of(array, name), _has_metadata=current is not array)
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> Self:
@@ -230,13 +201,15 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If a chunk is damaged, cannot be read, or has changed since the first read.
+            If a chunk is damaged, cannot be read, or has changed since the first read, or if the array was sent to a
+            process that does not find it in the store.
         """
         from zarr.core.buffer.cpu import NDBuffer
 
         bounds = bounds_of(self.shape, lead, start, stop)
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
         self._since()
+        self._check_store()
         for in_array, in_rows in pieces(bounds, self.layout.read_box) if rows.size else ():
             try:
                 self.array.get_basic_selection(in_array, out=NDBuffer.from_numpy_array(rows[in_rows]))
@@ -272,7 +245,15 @@ class ZarrInput(OnDisk):
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
         before = [x._replace(directory=None) for x in self._before]  # another machine may have a copy
-        return type(self), (_to_send(self.array, self.name), self.name, self.layout, before)
+        unchecked = [True] if self._has_metadata and directory_of(self.array) is None else []
+        array = to_send(self.array, self.name)
+        return type(self), (array, self.name, self.layout, before, self._has_metadata, unchecked)
+
+    def _check_store(self) -> None:
+        if self._unchecked and read_again(self.array) is self.array:
+            reason = f"{self.array.store_path} has no array that {platform.node()} can open"
+            raise SourceError(f"`{self.name}` cannot be read: {reason}; store it where all workers can read it")
+        self._unchecked.clear()
 
     def _since(self) -> None:
         directory = directory_of(self.array)
@@ -319,40 +300,6 @@ def _stamp(directory: Path) -> Stamp | None:
         return Stamp.of(directory)
     except (FileNotFoundError, NotADirectoryError):
         return None
-
-
-def _to_send(array: Any, name: str) -> Any:
-    """Return an array that reads the same files in a process with another working directory.
-
-    Raises
-    ------
-    SourceError
-        If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it. Also if it is
-        in fsspec's memory, of which each process has its own: its chunks would count as missing there.
-    """
-    if getattr(getattr(array.store, "fs", None), "protocol", None) == "memory":
-        rule, got = "be readable in other processes", "an array at memory://"
-        raise SourceError.of(name, rule, got, "give `array[...]`, or store it in files")
-    is_zip = isinstance(array.store, import_zarr().storage.ZipStore)
-    modes = getattr(array.store, "_zmode", None), getattr(getattr(array.store, "_zf", None), "mode", None)
-    if is_zip and not {"w", "x"}.isdisjoint(modes):  # newer versions of Zarr only tell by the open file
-        rule, got = "be readable in other processes", "a ZIP file that is being created"
-        raise SourceError.of(name, rule, got, "close it, and open it with mode 'r'")
-    attribute = "path" if is_zip else "root"
-    place = getattr(array.store, attribute, None)
-    if not isinstance(place, Path) or place.is_absolute():
-        return array
-    array = deepcopy(array)
-    setattr(array.store, attribute, place.absolute())
-    return array
-
-
-def read_again(array: Any) -> Any:
-    """Open an array again, because its group may have been opened with older metadata."""
-    try:
-        return type(array).open(array.store_path)
-    except Exception:  # some stores cannot open it, and the array itself will be read anyway
-        return array
 
 
 def _mtimes(directory: Path) -> Any:

@@ -1,0 +1,92 @@
+"""Where a Zarr array is stored, and whether another process can read it there.
+
+Zarr reads a missing chunk as the fill value. So a process that does not see a store gets wrong numbers, not an error.
+"""
+
+import os
+from copy import deepcopy
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from cqs.errors import BackendError, SourceError
+
+__all__ = ["directory_of", "import_zarr", "is_zarr_path", "read_again", "to_send"]
+
+
+def import_zarr() -> ModuleType:
+    """Import Zarr.
+
+    Raises
+    ------
+    BackendError
+        If Zarr is missing or older than version 3.
+    """
+    try:
+        import zarr
+    except ImportError:
+        raise BackendError('Zarr arrays need the package zarr; `pip install "cqs-attention[zarr]"`') from None
+    if int(zarr.__version__.partition(".")[0]) < 3:
+        raise BackendError(
+            f'Zarr arrays need zarr 3 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
+        )
+    return zarr
+
+
+def is_zarr_path(path: str | os.PathLike[str]) -> bool:
+    """Whether a path stands for a Zarr array, existing or not: it is a directory, or has a part that ends in .zarr."""
+    return os.path.isdir(path) or any(part.endswith(".zarr") for part in Path(path).parts)
+
+
+def directory_of(array: Any) -> Path | None:
+    """Return the local directory of a Zarr array, or None if it is stored elsewhere."""
+    store = _unwrapped(array.store)
+    root = store.path if "file" in _protocols(store) else getattr(store, "root", None)
+    return Path(root) / array.path if isinstance(root, (str, Path)) else None
+
+
+def read_again(array: Any) -> Any:
+    """Open an array again, because its group may have been opened with older metadata; the same one if that fails."""
+    try:
+        return type(array).open(array.store_path)
+    except Exception:  # some stores cannot open it, and the array itself will be read anyway
+        return array
+
+
+def to_send(array: Any, name: str) -> Any:
+    """Return an array that reads the same files in a process with another working directory.
+
+    Raises
+    ------
+    SourceError
+        If it is in a ZIP file that is being created. Zarr would create it again there, and so empty it. Also if it is
+        at memory://, which is another place in each process.
+    """
+    storage, store = import_zarr().storage, _unwrapped(array.store)
+    rule = "be readable in other processes"
+    if "memory" in _protocols(store) or isinstance(store, getattr(storage, "ManagedMemoryStore", ())):
+        raise SourceError.of(name, rule, "an array at memory://", "give `array[...]`, or store it in files")
+    is_zip = isinstance(store, storage.ZipStore)
+    modes = getattr(store, "_zmode", None), getattr(getattr(store, "_zf", None), "mode", None)
+    if is_zip and not {"w", "x"}.isdisjoint(modes):  # newer versions of Zarr only tell by the open file
+        raise SourceError.of(name, rule, "a ZIP file that is being created", "close it, and open it with mode 'r'")
+    attribute = "path" if is_zip else "root"
+    place = getattr(store, attribute, None)
+    if not isinstance(place, Path) or place.is_absolute():
+        return array
+    array = deepcopy(array)
+    setattr(_unwrapped(array.store), attribute, place.absolute())
+    return array
+
+
+def _unwrapped(store: Any) -> Any:
+    """Return the store inside of Zarr's own wrappers, such as `LoggingStore`. Other wrappers may rename the files."""
+    while type(store).__module__.startswith("zarr.") and hasattr(store, "_store"):
+        store = store._store
+    return store
+
+
+def _protocols(store: Any) -> tuple[str, ...]:
+    """Return the names of a store's file system, if it is one of fsspec."""
+    protocol = getattr(getattr(store, "fs", None), "protocol", ())
+    return (protocol,) if isinstance(protocol, str) else tuple(protocol)
