@@ -1,6 +1,7 @@
 """Attention that JAX can trace, differentiate and vectorise. This library computes it in main memory."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple, Never
 
@@ -115,7 +116,7 @@ def attention(
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
     joined = _joined(options, {name: _stand_in(x) for name, x in arrays.items()})
-    with jax.ensure_compile_time_eval():  # a `Predicate` may call functions of JAX
+    with _outside_of_tracing():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
         fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
     # copy NumPy arrays, so that later changes do not affect the traced function; `jax.numpy.array` may keep a view
@@ -128,6 +129,18 @@ def attention(
         function = _differentiable(*fixed)
     out, lse = function(*_varying_alike((q, k, v, arrays)))
     return (out, lse) if return_lse else out
+
+
+@contextmanager
+def _outside_of_tracing() -> Iterator[None]:
+    """Let functions of JAX compute at once, and on one device, also inside `jax.jit` and `jax.shard_map`."""
+    import jax
+
+    with ExitStack() as stack:
+        if hasattr(jax.sharding, "use_abstract_mesh"):
+            stack.enter_context(jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())))
+        stack.enter_context(jax.ensure_compile_time_eval())
+        yield
 
 
 class _Combined(NamedTuple):

@@ -36,11 +36,18 @@ inside = jax.shard_map(jax.grad(loss, argnums=(0, 1, 2)), mesh=mesh, in_specs=sp
 for found in (jax.jit(jax.grad(whole, argnums=(0, 1, 2)))(q, k, head), jax.jit(inside)(q, k, head)):
     for x, y in zip(found, expected, strict=True):
         np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-4)
+
+near = cqs.masks.Predicate(lambda b, h, i, j: jnp.abs(i - j) < 5)
+expected = cqs.attention(q, q, q, mask=cqs.masks.SlidingWindow(4, 4))
+spread = jax.device_put(q, jax.NamedSharding(mesh, P("x")))
+with jax.set_mesh(mesh):  # on which JAX makes all new arrays
+    banded = jax.shard_map(lambda x: cqs.jax.attention(x, x, x, mask=near), in_specs=P("x"), out_specs=P("x"))
+    np.testing.assert_allclose(jax.jit(banded)(spread), expected, atol=1e-5)
 print("equal")
 """
 
 
-@pytest.mark.skipif(not hasattr(jax, "shard_map"), reason="this JAX has no `jax.shard_map`")
+@pytest.mark.skipif(not hasattr(jax, "set_mesh"), reason="this JAX has no `jax.set_mesh`")
 def test_arrays_may_be_divided_among_devices() -> None:
     run = subprocess.run([sys.executable, "-c", _SHARDED], capture_output=True, text=True, timeout=300, check=False)
     assert run.stdout == "equal\n", run.stderr[-2000:]
