@@ -1,5 +1,6 @@
 """Engines: all give bitwise the same output and report progress, and objects that are not engines are refused."""
 
+import sys
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from types import SimpleNamespace
@@ -296,3 +297,11 @@ def test_a_dask_client_computes_by_its_executor() -> None:
 def test_an_engine_of_something_else_than_an_executor_is_refused() -> None:
     with pytest.raises(OptionError, match=r"`executor` must be a `concurrent.futures.Executor`, got None; as in"):
         ExecutorEngine(None)  # type: ignore[arg-type]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="this Python has no pools of subinterpreters")
+def test_a_pool_of_subinterpreters_is_refused() -> None:
+    from concurrent.futures import InterpreterPoolExecutor
+
+    with InterpreterPoolExecutor(1) as pool, pytest.raises(OptionError, match="must not use subinterpreters"):
+        ExecutorEngine(pool)

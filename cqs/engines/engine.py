@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -139,6 +140,10 @@ class ExecutorEngine:
         if not _has(self.executor, "submit"):
             rule, remedy = "be a `concurrent.futures.Executor`", "as in `ExecutorEngine(ThreadPoolExecutor(4))`"
             raise OptionError.of("executor", rule, repr(self.executor), remedy)
+        module = sys.modules.get("concurrent.futures.interpreter")  # since Python 3.14
+        if module is not None and isinstance(self.executor, module.InterpreterPoolExecutor):
+            rule, remedy = "not use subinterpreters, which cannot import NumPy", "use a pool of threads or processes"
+            raise OptionError.of("executor", rule, type(self.executor).__name__, remedy)
         in_flight = 2 * (_n_workers(self.executor) or available_cpus()) if self.in_flight is None else self.in_flight
         object.__setattr__(self, "in_flight", whole_number("in_flight", in_flight, 1, "leave it out for two a worker"))
         remedy = "leave it out if the executor has a worker for each CPU"
