@@ -131,3 +131,11 @@ def test_a_mask_for_other_lengths_is_refused(n: int) -> None:
     message = rf"`mask` must be made for {T} queries and {T} keys, got one for {n} and {n}; create it for these lengths"
     with pytest.raises(ShapeError, match=message):
         cqs.attention(*tensors(H), mask=mask)
+
+
+@pytest.mark.parametrize("batch", [(2, 3), (3, 2)])
+def test_a_mask_for_another_number_of_batch_entries_is_refused(batch: tuple[int, int]) -> None:
+    mask = flex.create_block_mask(lambda b, h, i, j: j <= i + b, 2, None, 8, 8, device="cpu")
+    x = np.ones((*batch, 1, 8, 4))
+    with pytest.raises(ShapeError, match=r"`mask` must be made for the 6 entries of a batch \(., .\), got one for 2"):
+        cqs.attention(x, x, x, mask=mask)

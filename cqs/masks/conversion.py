@@ -3,6 +3,7 @@
 import os
 import sys
 from dataclasses import dataclass
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -130,5 +131,8 @@ class _BlocksOfLength(Blocks):
             )
         layout = self.layout
         if layout.ndim == 4 and len(batch) > 1:  # FlexAttention has one batch dimension
+            if len(layout) != prod(batch):
+                rule, remedy = f"be made for the {prod(batch)} entries of a batch {batch}", "create it with that `B`"
+                raise ShapeError.of("mask", rule, f"one for {len(layout)}", remedy)
             layout = layout.reshape(*batch, *layout.shape[1:])
         return Blocks(layout, self.size).bind(batch, n_heads, n_queries, n_keys)
