@@ -54,7 +54,7 @@ class QuickCache(FunctionCache):
         try:
             return super().load_overload(sig, target_context)
         finally:
-            del target_context.refresh
+            vars(target_context).pop("refresh", None)  # loading may import a module that loads a function itself
 
     def save_overload(self, sig, data):
         """Save a compiled function. If the disk is full, the next process will have to compile it again."""
