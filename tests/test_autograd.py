@@ -7,6 +7,7 @@ import pytest
 
 import cqs
 from cqs.autograd import attention, passes
+from cqs.backend.dlpack import _alias
 from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Dense, Predicate, SlidingWindow
 from cqs.scores import ALiBi
@@ -253,6 +254,20 @@ def test_a_tensor_may_be_the_negative_of_what_is_in_memory() -> None:
     assert_exact(cqs.attention(x, x, x), x, x, x)
     with pytest.raises(BackendError, match=r"`out` must be what is in memory, got a view of negatives"):
         cqs.attention(x, x, x, out=x)
+
+
+def test_an_alias_has_the_numbers_of_a_view_that_changes_signs() -> None:
+    conjugates = torch.randn(5, 8, dtype=torch.complex64).conj()
+    for x in (conjugates.imag, conjugates):
+        assert torch.equal(_alias(x), x)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_zeros_without_memory_are_not_read(dtype: Any) -> None:
+    x = torch.randn(2, 9, 4, dtype=dtype, requires_grad=True)
+    (zeros,) = torch.autograd.grad(x.sgn().sum(), x)
+    with torch.no_grad(), pytest.raises(BackendError, match=r"`v` must be an array whose numbers can be read"):
+        cqs.attention(x, x, zeros)
 
 
 @pytest.mark.parametrize("name", ["scale", "softcap"])

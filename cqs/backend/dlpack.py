@@ -188,7 +188,7 @@ def _alias(tensor: Array) -> Array:
 
     if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
         return tensor  # which may have no memory of its own
-    if tensor.is_neg():  # DLPack would lose its sign
+    if tensor.is_neg() or tensor.is_conj() or tensor._is_zerotensor():  # DLPack would lose these marks
         return tensor
     if tensor.numel() and not tensor.untyped_storage().nbytes():  # `numpy()` would return arbitrary numbers
         raise BufferError("its memory was freed, as `fully_shard` does outside of the module of a parameter")
