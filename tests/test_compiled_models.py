@@ -1,5 +1,6 @@
 """Functions that `torch.compile` has compiled call cqs as it is, by an operator or outside of their graphs."""
 
+import sys
 from collections.abc import Callable
 from io import BytesIO
 from types import ModuleType, SimpleNamespace
@@ -163,6 +164,20 @@ def test_a_result_is_never_stored_in_a_graph() -> None:
     for trace in (torch.jit.trace, lambda function, x: make_fx(function)(x)):
         with pytest.raises(BackendError, match=r"`q` must not be traced.*cqs.autograd.attention"):
             trace(lambda x: x + cqs.attention(x, x, x), numbers(2, 30, 8).detach())
+
+
+def test_a_trace_is_noticed_by_the_function_of_pytorch_2_4(monkeypatch: pytest.MonkeyPatch) -> None:
+    from torch.fx.experimental import proxy_tensor
+
+    old = SimpleNamespace(get_innermost_proxy_mode=proxy_tensor.get_innermost_proxy_mode)
+
+    def attend(x: Any) -> Any:
+        with monkeypatch.context() as patch:
+            patch.setitem(sys.modules, proxy_tensor.__name__, old)
+            return cqs.attention(x, x, x)
+
+    with pytest.raises(BackendError, match=r"`q` must not be traced"):
+        proxy_tensor.make_fx(attend)(numbers(2, 30, 8).detach())
 
 
 def test_autograd_notices_that_an_output_was_overwritten() -> None:

@@ -42,7 +42,8 @@ def is_traced_by_torch() -> bool:
     `torch.jit.trace`, `make_fx` and `torch.export` do that.
     """
     torch, tracing = _torch or _find(), sys.modules.get("torch.fx.experimental.proxy_tensor")
-    get_mode = getattr(tracing, "get_proxy_mode", lambda: None)  # missing in old versions
+    get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
+    get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
     return torch is not None and (torch.jit.is_tracing() or get_mode() is not None)
 
 
