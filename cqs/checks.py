@@ -15,6 +15,8 @@ __all__ = [
     "check_names",
     "check_places",
     "fraction",
+    "is_distributed",
+    "refuse_distributed",
     "true_or_false",
     "whole_number",
 ]
@@ -77,12 +79,23 @@ def check_inputs(*, has_numbers: bool = True, **inputs: object) -> None:
         if getattr(x, "is_nested", False):
             remedy = "give its `values()`, heads first, and `mask=cqs.masks.Documents(lengths)`"
             raise BackendError.of(name, "be a tensor of one shape", "a nested tensor", remedy)
-        if hasattr(x, "to_local") and hasattr(x, "placements"):
-            remedy = f"if it is split by batch entries or heads, give `{name}.to_local()`, which passes gradients on"
-            raise BackendError.of(name, "be a tensor of this process", "a `DTensor`", remedy)
+        refuse_distributed(name, x)
         if has_numbers and str(getattr(x, "device", "")) == "meta":
             rule, got = "hold numbers", "a tensor on torch's device 'meta'"
             raise BackendError.of(name, rule, got, "plan it by `cqs.plan`, which needs none, or move real numbers here")
+
+
+def is_distributed(x: object) -> bool:
+    """Whether an object is a `DTensor` of PyTorch."""
+    return hasattr(type(x), "placements") and hasattr(type(x), "to_local")  # `torch.compile` finds neither on `x`
+
+
+def refuse_distributed(name: str, x: object) -> None:
+    """Refuse a `DTensor`, whose numbers may be in other processes."""
+    if is_distributed(x):
+        remedy = f"give `{name}.to_local()` if that has the batch entries and heads of this process, else "
+        remedy += f"`{name}.full_tensor()`; both pass gradients on"
+        raise BackendError.of(name, "be a tensor of this process", "a `DTensor`", remedy)
 
 
 def check_places(**arrays: object) -> None:

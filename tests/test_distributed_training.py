@@ -2,7 +2,9 @@
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from systems import IS_WINDOWS
@@ -100,3 +102,29 @@ def test_a_parameter_that_is_still_freed_is_refused() -> None:
     bias.untyped_storage().resize_(0)
     with pytest.raises(BackendError, match=r"`bias` must .* its memory was freed"):
         loss.backward()
+
+
+@pytest.fixture
+def mesh() -> Iterator[Any]:
+    """A group of this process alone."""
+    if IS_WINDOWS or not torch.distributed.is_available():
+        pytest.skip("needs a group of processes")
+    from torch.distributed.device_mesh import init_device_mesh
+
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    yield init_device_mesh("cpu", (1,))
+    torch.distributed.destroy_process_group()
+
+
+@pytest.mark.parametrize("name", ["q", "k", "v", "bias", "sink_logits", "mask"])
+def test_a_distributed_tensor_is_refused_with_what_to_give(mesh: Any, name: str) -> None:
+    from torch.distributed.tensor import distribute_tensor
+
+    x = torch.randn(2, 9, 4)
+    given = {"q": x, "k": x, "v": x, "bias": torch.randn(9, 9), "sink_logits": torch.randn(2)}
+    given["mask"] = given["bias"] > 0
+    given[name] = distribute_tensor(given[name], mesh)
+    torch.compiler.reset()
+    for attend in (cqs.attention, cqs.autograd.attention, torch.compile(cqs.autograd.attention, backend="eager")):
+        with pytest.raises(BackendError, match=rf"`DTensor`.*`{name}.to_local\(\)`.*`{name}.full_tensor\(\)`"):
+            attend(**given)

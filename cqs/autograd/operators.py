@@ -12,6 +12,7 @@ import torch
 from cqs.autograd.passes import Changing, backward, forward, refuse_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
+from cqs.checks import is_distributed
 from cqs.errors import BackendError
 from cqs.masks import Mask, is_json, mask_from_dict
 from cqs.masks.conversion import is_causal_bias
@@ -130,6 +131,7 @@ def attend(
     is_without = engine is None and score_mod is None and not isinstance(dropout_p, bool) and dropout_p == 0
     are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
     are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
+    are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
     if not (is_known and is_without and are_tensors and _is_plain(options)):
         return None
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):

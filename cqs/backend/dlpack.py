@@ -12,6 +12,7 @@ from cqs.backend.arrays import is_negative, may_have_derivative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.graphs import is_traced_by_torch
 from cqs.broadcasting import unexpanded
+from cqs.checks import refuse_distributed
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
@@ -41,10 +42,12 @@ def borrowed(
     Raises
     ------
     BackendError
-        If an argument belongs to another library or device than the first, is a JAX array that is traced or not in main
-        memory, if PyTorch traces the call, or if CuPy is missing.
+        If an argument belongs to another library or device than the first, is a `DTensor`, or a JAX array that is
+        traced or not in main memory, if PyTorch traces the call, or if CuPy is missing.
     """
     first, arguments = next(iter(arguments.values())), {**arguments, "out": out}
+    for name, x in arguments.items():
+        refuse_distributed(name, x)
     if is_jax_array(first):
         return _borrowed_from_jax(arguments)
     if is_torch_array(first) and is_traced_by_torch():
