@@ -10,7 +10,8 @@ import pytest
 from systems import IS_WINDOWS
 
 import cqs.autograd
-from cqs.errors import BackendError
+from cqs.errors import BackendError, OptionError
+from cqs.masks import Predicate
 
 torch = pytest.importorskip("torch")
 
@@ -128,3 +129,38 @@ def test_a_distributed_tensor_is_refused_with_what_to_give(mesh: Any, name: str)
     for attend in (cqs.attention, cqs.autograd.attention, torch.compile(cqs.autograd.attention, backend="eager")):
         with pytest.raises(BackendError, match=rf"`DTensor`.*`{name}.to_local\(\)`.*`{name}.full_tensor\(\)`"):
             attend(**given)
+
+
+class Distances(torch.nn.Module):  # type: ignore[name-defined, misc]
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name, self.table = name, torch.nn.Embedding(18, 2)
+
+    def forward(self, x: Any) -> Any:
+        functions: dict[str, Any] = {
+            "score_mod": lambda score, b, h, i, j: score + self.table(i - j + 9)[..., h],
+            "mask": Predicate(lambda b, h, i, j: self.table(i - j + 9)[..., h] > 0),
+        }
+        return cqs.autograd.attention(x, x, x, **{self.name: functions[self.name]})
+
+
+@pytest.mark.parametrize("has_gradients", [True, False])
+@pytest.mark.parametrize("name", ["score_mod", "mask"])
+def test_a_function_must_not_call_a_module_that_is_sharded_alone(mesh: Any, name: str, has_gradients: bool) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    layer = Distances(name)
+    fully_shard(layer.table, mesh=mesh)
+    fully_shard(layer, mesh=mesh)
+    with torch.set_grad_enabled(has_gradients), pytest.raises(OptionError, match=rf"`{name}` .* `fully_shard` of its"):
+        layer(torch.randn(2, 9, 4))
+    layer.table(torch.arange(3))  # which others may still call
+
+
+def test_a_function_may_call_a_part_of_a_sharded_layer(mesh: Any) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    layer, x = Distances("score_mod"), torch.randn(2, 9, 4)
+    (expected,) = torch.autograd.grad(layer(x).square().sum(), layer.table.weight)
+    fully_shard(layer, mesh=mesh, reshard_after_forward=True)(x).square().sum().backward()
+    torch.testing.assert_close(layer.table.weight.grad.full_tensor(), expected)

@@ -17,6 +17,7 @@ from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
+from cqs.functions.probing import refusing_sharded
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -126,7 +127,8 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     """
     if not torch.is_grad_enabled() or not callable(score_mod) or is_empty(problem):
         return checked_score_mod(score_mod, q, problem, of_tensors=True), None
-    uses = Uses(score_mod, q, problem)
+    with refusing_sharded("score_mod"):
+        uses = Uses(score_mod, q, problem)
     if uses.trained and not isinstance(engine, LocalEngine):
         rule = "be a `LocalEngine` if `score_mod` uses tensors that require gradients"
         raise OptionError.of("engine", rule, repr(engine), "leave it out, or `detach` them")

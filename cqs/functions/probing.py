@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
+from threading import get_ident
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -17,7 +18,7 @@ from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
 from cqs.types import Booleans, Integers
 
-__all__ = ["checked_calling", "needed_calling", "some_tokens"]
+__all__ = ["checked_calling", "needed_calling", "refusing_sharded", "some_tokens"]
 
 # (calling, b, h, queries, keys) -> answers; see `checked_calling`
 Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
@@ -61,6 +62,37 @@ def _no_warnings() -> Iterator[None]:
     finally:
         with suppress(ValueError):  # if the filters were reset
             filters.remove(ignoring)
+
+
+@contextmanager
+def refusing_sharded(name: str) -> Iterator[None]:
+    """Raise an `OptionError` if a function that this thread tries calls a module with a `fully_shard` of its own.
+
+    Each call of such a module gathers its parameters from all processes, and frees them. But processes make different
+    numbers of calls, and threads would read freed memory. A hook for all modules runs before any of that happens.
+    """
+    distributed: Any = sys.modules.get("torch.distributed")
+    if not getattr(distributed, "is_initialized", bool)():
+        yield
+        return
+    torch: Any = sys.modules["torch"]
+    thread, errors = get_ident(), []
+
+    def refuse(module: object, _: object) -> None:
+        if torch.compiler.is_compiling() or get_ident() != thread:
+            return
+        if any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__):  # whose place depends on the version
+            rule = "not call a module with a `fully_shard` of its own"
+            remedy = "shard only the layer that contains it, or call it before and index its result"
+            errors.append(OptionError.of(name, rule, type(module).__name__, remedy))
+            raise errors[-1]
+
+    try:
+        with _no_warnings(), torch.nn.modules.module.register_module_forward_pre_hook(refuse):  # compiled modules warn
+            yield
+    finally:
+        if errors:  # since errors of a function that is only tried are ignored
+            raise errors[0] from None
 
 
 def checked_calling(

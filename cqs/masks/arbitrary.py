@@ -14,7 +14,7 @@ from cqs.broadcasting import broadcasts, index_before_broadcast
 from cqs.checks import refuse_distributed
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
-from cqs.functions.probing import checked_calling, needed_calling
+from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
 from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
 from cqs.masks.padding import padding_of
@@ -154,6 +154,7 @@ class Predicate(PerHeadMask):
         b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
         return _Rule(self.function, b, h, self._calling)
 
+    @refusing_sharded("mask")
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""
         heads, sample = (*batch, n_heads), (0, 0, np.zeros((1, 1), np.int64), np.zeros(1, np.int64))

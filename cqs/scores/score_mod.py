@@ -14,7 +14,7 @@ from array_api_compat import is_cupy_array
 from cqs.backend.arrays import is_of_jax, is_tensor, namespace_of, on_host
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
-from cqs.functions.probing import checked_calling, needed_calling
+from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
 from cqs.problem import AttentionProblem
 from cqs.types import Array
@@ -42,6 +42,7 @@ LOST = (  # rule, value and remedy of an error
 _FIRST = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)  # query 0 and key 0
 
 
+@refusing_sharded("score_mod")
 def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProblem, of_tensors: bool) -> ScoreMod:
     """Return a `score_mod` for arrays like `like`. With `of_tensors`, or if it needs that, it is called with tensors.
 
