@@ -28,13 +28,16 @@ class _Packed(NamedTuple):
     whole: tuple[int, ...]
 
     def unpacked(self) -> npt.NDArray[Any]:
-        """Return the array, with zeros outside the parts. The system gives no memory to pages that stay unused."""
+        """Return the array, with zeros outside the parts. The system gives no memory to pages that stay unused.
+
+        It is pickled with the same parts again, since the scheduler of Dask unpickles each task to pass it on.
+        """
         if len(self.parts) == 1 and self.parts[0][1].shape == self.shape:
             return np.broadcast_to(self.parts[0][1], self.whole)
         array = np.zeros(self.shape, self.dtype)
         for place, part in self.parts:
             array[place] = part
-        return np.broadcast_to(array, self.whole)
+        return needed_at(np.broadcast_to(array, self.whole), [place for place, _ in self.parts])
 
 
 def needed_at(array: npt.NDArray[Any], places: list[Place]) -> npt.NDArray[Any]:

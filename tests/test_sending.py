@@ -125,6 +125,17 @@ def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) 
     assert max(sizes) <= x.nbytes * 6 / 31 + n_bytes * (6 / 31) ** 2 + 2 * OF_OBJECTS
 
 
+@pytest.mark.parametrize("name", OF_PAIRS)
+def test_a_task_does_not_grow_when_it_is_passed_on_as_by_the_scheduler_of_dask(name: str) -> None:
+    class PassingOn(Pickling):
+        def submit(self, fn, /, *args) -> Future:
+            return super().submit(pickle.loads(pickle.dumps(fn)), *args)
+
+    x, executor, options = inputs(), PassingOn(), {"workers": 13, "kernel": "numpy", **OF_PAIRS[name]}
+    assert np.array_equal(cqs.attention(*x, **options, engine=executor), cqs.attention(*x, **options))
+    assert max(executor.sizes) <= max(sent_by(cqs.attention, *x, **options)) + OF_OBJECTS
+
+
 def test_a_task_of_a_job_gets_its_part_of_a_mask_and_is_saved(tmp_path: Path) -> None:
     x, first, second = inputs(), Pickling(), Pickling()
     for executor in (first, second):
