@@ -35,9 +35,10 @@ class Event:
     task : int
         Index of the task; -1 if it belongs to no task.
     start, stop : float
-        Times of `time.perf_counter`, in seconds.
+        Times of `time.perf_counter` in the calling process, in seconds. Those from other machines are as accurate as
+        the machines agree on the time of day.
     lane : str
-        Name of the thread.
+        Name of the thread. If an executor ran it in another process, that is named too, by its machine and id.
     """
 
     task: int

@@ -5,9 +5,10 @@ import json
 import threading
 import tracemalloc
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -123,6 +124,36 @@ def test_executors_tell_as_much(stored: tuple[Path, ...], kind: str, processes: 
         engine = threads if kind == "threads" else processes
         cqs.attention(*stored, workers=7, engine=engine, on_event=recorder)
         assert_counted(recorder.counters, cqs.plan(*stored, workers=7, engine=engine))
+
+
+def test_each_process_has_lanes_of_its_own(stored: tuple[Path, ...], processes: ProcessPoolExecutor) -> None:
+    recorder = Recorder()
+    cqs.attention(*stored, workers=7, kernel="numpy", engine=processes, on_event=recorder)
+    there, here = ({x.lane for x in recorder if isinstance(x, kind)} for kind in (TaskDone, ResultMerged))
+    assert here == {threading.current_thread().name}
+    assert all(any(f" {pid}: " in lane for pid in processes._processes) for lane in there)
+
+
+def test_events_of_another_machine_have_the_times_of_this_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    def later() -> float:  # on a machine that has been up for a day longer
+        return perf_counter() + 86_400
+
+    class Elsewhere(ThreadPoolExecutor):
+        def submit(self, fn, /, *args) -> Future:
+            with monkeypatch.context() as there:
+                there.setattr("platform.node", lambda: "other")
+                there.setattr("cqs.engines.engine.limit_torch", lambda threads: None)
+                there.setattr("cqs.engines.engine.perf_counter", later, raising=False)
+                there.setattr("cqs.events.perf_counter", later)
+                future = super().submit(fn, *args)
+                future.result()
+            return future
+
+    x, recorder, start = np.ones((1, 60, 8), np.float32), Recorder(), perf_counter()
+    with Elsewhere(1) as executor:
+        cqs.attention(x, x, x, workers=3, kernel="numpy", engine=executor, on_event=recorder)
+    starts = [event.start for event in recorder if isinstance(event, TaskStarted)]
+    assert starts == pytest.approx([start] * 3, abs=600)
 
 
 def test_retries_are_counted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

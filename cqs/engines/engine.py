@@ -1,6 +1,7 @@
 """Engines that run a plan on the threads of this machine, or on any `concurrent.futures.Executor`."""
 
 import os
+import platform
 import re
 import sys
 import threading
@@ -11,7 +12,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
-from typing import Any, Protocol, TypedDict, cast
+from time import perf_counter, time
+from typing import Any, NamedTuple, Protocol, TypedDict, cast
 
 from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
@@ -161,7 +163,7 @@ class ExecutorEngine:
         arrays, so they are also stopped, and waited for.
         """
         pending: deque[Future[TaskResult]] = deque()
-        emit, stop = worker.emit, _LocalEvent()
+        emit, stop, caller = worker.emit, _LocalEvent(), _this_process()
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
@@ -177,7 +179,7 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                run = partial(_run_on_own_threads, os.getpid(), stop, sent.for_task(task))
+                run = partial(_run_on_own_threads, caller, stop, sent.for_task(task))
                 pending.append(self.executor.submit(run, task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
                 while len(pending) >= most:
@@ -202,15 +204,37 @@ class _LocalEvent(threading.Event):
         return type(self), ()
 
 
-def _run_on_own_threads(caller: int, stop: threading.Event, worker: Worker, task: Task, threads: int) -> TaskResult:
+class _Process(NamedTuple):
+    """The name of a process, and the time of day at which its `perf_counter` was 0."""
+
+    name: str
+    zero: float
+
+
+def _this_process() -> _Process:
+    return _Process(f"{platform.node()} {os.getpid()}", time() - perf_counter())
+
+
+def _run_on_own_threads(
+    caller: _Process, stop: threading.Event, worker: Worker, task: Task, threads: int
+) -> TaskResult:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
     After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
     """
-    if os.getpid() != caller:
+    here = _this_process()
+    if here.name != caller.name:
         limit_torch(threads)
     with stopped_by(stop):
-        return worker.run(task, threads)
+        result = worker.run(task, threads)
+    if here.name == caller.name or not result.events:
+        return result
+    # each process has a "MainThread", and the counter of each machine begins when that is started
+    shift = here.zero - caller.zero
+    events = (
+        replace(x, lane=f"{here.name}: {x.lane}", start=x.start + shift, stop=x.stop + shift) for x in result.events
+    )
+    return replace(result, events=tuple(events))
 
 
 def _n_workers(executor: Executor) -> int:
