@@ -198,18 +198,18 @@ def assert_exact_gradients(
     is_relative = isinstance(bias, Relative)
     shape = getattr(numbers_of(scores.bias), "shape", None)
     arrays = _checked_gradients(problem, gradients, dout, (q, k, v), shape)
+    rows = _rows(q, k, v, problem)
     if dlse is not None:
         dlse = as_numpy("dlse", dlse)
         _check_shape("dlse", dlse, problem.lse_shape)
-    rows = _rows(q, k, v, problem)
+        _, lse, _ = replace(rows, change=scores.of_all).exact()  # a bias may hide a row as well as a mask
+        dlse = np.where(lse == -np.inf, 0, dlse.reshape(lse.shape))[..., None]
     keys = np.arange(problem.n_keys)
-    visible = rows.visible(keys)
     formula = BackwardFormula(
         rows.q, dout.reshape(*rows.q.shape[:-1], dout.shape[-1]), rows.k, rows.v, problem.scale,
-        visible=visible, softcap=softcap, change=partial(scores.of_all, keys),
+        visible=rows.visible(keys), softcap=softcap, change=partial(scores.of_all, keys),
         bias_shape=None if shape is None or len(arrays) == 3 else shape, is_relative=is_relative,
-        sink_logits=_sinks(problem, sink_logits),
-        dlse=None if dlse is None else np.where(visible.any(-1, keepdims=True), dlse.reshape(*rows.q.shape[:-1], 1), 0),
+        sink_logits=_sinks(problem, sink_logits), dlse=dlse,
     )  # fmt: skip
     judged = judge_gradients(arrays, formula)
     _assert_passed({name: (judgement, x) for name, judgement, x in zip(_GRADIENTS, judged, arrays, strict=False)})

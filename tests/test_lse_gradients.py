@@ -123,3 +123,12 @@ def test_merged_halves_are_differentiated_by_jax(qkv: Arrays) -> None:
         found, expected = (compiled(jax.grad(f, argnums=(0, 1, 2)))(*arrays) for f in (merged, whole))
         for a, b in zip(found, expected, strict=True):
             np.testing.assert_allclose(a, b, atol=1e-4)
+
+
+def test_the_check_ignores_it_in_rows_that_a_bias_hides(qkv: Arrays) -> None:
+    bias = np.zeros((331, 1), np.float32)
+    bias[5] = -np.inf
+    out, lse = cqs.attention(*qkv, bias=bias, return_lse=True, kernel="numpy")
+    dlse = np.where(lse == -np.inf, np.nan, np.ones_like(lse))  # as merging two rows without keys gives
+    gradients = cqs.attention_backward(out, *qkv, out, lse, dlse=dlse, bias=bias, kernel="blockwise")
+    cqs.testing.assert_exact_gradients(gradients, out, *qkv, dlse=dlse, bias=bias)
