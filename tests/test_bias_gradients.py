@@ -275,3 +275,20 @@ def test_infinite_gradients_of_a_shared_bias_give_no_warning(kernel: str) -> Non
     for _ in range(5):  # depends on which thread computes what
         found = cqs.attention_backward(dout, q, k, v, out, lse, bias=bias, return_dbias=True, kernel=kernel)
         assert np.isnan(found.dbias).any()
+
+
+def test_it_can_be_written_to_even_if_results_arrive_read_only_as_from_ray(qkv: Arrays) -> None:
+    class ReadOnly:
+        def run(self, plan: Any, worker: Any, accept: Any) -> None:
+            result = worker.run(plan.task(0))
+            result.bias[0].flags.writeable = False
+            accept(result)
+
+    options: dict[str, Any] = {"bias": np.zeros((331, 331), np.float32), "workers": 1, "kernel": "blockwise"}
+    out, lse = cqs.attention(*qkv, **options, return_lse=True)
+    here, there = (
+        cqs.attention_backward(out, *qkv, out, lse, **options, return_dbias=True, engine=engine).dbias
+        for engine in (None, ReadOnly())
+    )
+    assert there.flags.writeable
+    assert np.array_equal(here, there)

@@ -4,7 +4,7 @@ from functools import partial
 
 import numpy as np
 
-from cqs.backend.arrays import can_adopt, dtype_of, namespace_of, plain_arithmetic
+from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.worker import GradientResult
@@ -118,7 +118,8 @@ class GradientAdder:
             sums.dv[(*of_keys, rows, slice(None))] += dv
 
     def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
-        if len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole:
+        is_whole = len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole
+        if is_whole and is_writeable(result.bias[0]):  # some engines return read-only arrays
             assert shape.is_relative or all(
                 in_part == in_whole for in_part, in_whole in shape.places(result.task.bundles[0])
             )
