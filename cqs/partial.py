@@ -123,6 +123,9 @@ def merge(a: Partial, b: Partial) -> Partial:
         if not isinstance(partial, Partial):
             remedy = "as in `Partial(out, lse)`, of the same queries with other keys"
             raise OptionError.of(name, "be a `Partial`", type(partial).__name__, remedy)
+        if partial.lse is None:
+            remedy = "a `Tiler` keeps it if its plan was made with `return_lse=True`"
+            raise OptionError.of(f"{name}.lse", "be an array", None, remedy)
         arrays = {f"{name}.{of}": getattr(partial, of) for of in ("out", "lse", "rest")}
         namespace_of(**{argument: x for argument, x in arrays.items() if x is not None})
         if dtype_name(partial.lse) not in ("float32", "float64"):

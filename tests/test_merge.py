@@ -222,3 +222,12 @@ def test_a_weight_may_vanish_whatever_numpy_is_told_to_raise() -> None:
     out, lse = np.ones((1, 3, 2), np.float32), np.zeros((1, 3), np.float32)
     with np.errstate(all="raise"):
         assert np.array_equal(cqs.merge(cqs.Partial(out, lse), cqs.Partial(2 * out, lse - 200)).out, out)
+
+
+def test_a_result_without_its_log_sum_exp_is_refused_with_how_to_keep_it() -> None:
+    x = np.ones((1, 6, 4), np.float16)
+    plan = cqs.plan(x, x, x, workers=1, kernel="numpy")
+    tiler = cqs.Tiler(plan, np.empty_like(x))
+    tiler.add(cqs.Worker.of(plan, cqs.ArraySource(x, x, x)).run(plan.task(0)))
+    with pytest.raises(CQSError, match=r"`a.lse` must be an array, got None; .*`return_lse=True`"):
+        merge(tiler.result(), tiler.result())
