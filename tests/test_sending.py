@@ -14,7 +14,8 @@ from problems import ON_NUMPY
 import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.masks import Blocks, Causal, Documents, SlidingWindow
+from cqs.masks import Blocks, Causal, Documents, Ranges, SlidingWindow
+from cqs.scores import Relative
 from cqs.sources import open_inputs
 
 N = 620
@@ -98,8 +99,10 @@ KEYS = np.random.default_rng(0).random((1, N)) < 0.8
         {"mask": KEYS.T & Causal()},
         {"mask": Blocks(KEYS, size=1)},
         {"bias": np.broadcast_to(KEYS.astype(np.float32), (2, 4, N, N))},
+        {"bias": Relative(np.broadcast_to(np.linspace(0, 1, 2 * N - 1, dtype=np.float32), (2, 4, 2 * N - 1)))},
+        {"mask": Ranges(0, np.arange(600, 608).reshape(2, 4, 1))},
     ],
-    ids=["keys", "queries", "blocks", "bias"],
+    ids=["keys", "queries", "blocks", "bias", "table", "ranges"],
 )
 def test_masks_and_biases_are_not_expanded(options: dict[str, Any]) -> None:
     x = inputs()

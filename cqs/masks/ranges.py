@@ -14,6 +14,7 @@ from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
 from cqs.masks.mask import Mask
 from cqs.masks.runs import merged, union_of
+from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
 __all__ = ["Ranges"]
@@ -52,6 +53,8 @@ class Ranges(Mask):
 
     starts: npt.NDArray[Any] | int  # arrays of int64 of the same shape after initialisation
     stops: npt.NDArray[Any] | int
+
+    __reduce__ = reduce_compactly
 
     def __post_init__(self) -> None:
         starts, stops = _positions("starts", self.starts), _positions("stops", self.stops)

@@ -15,6 +15,7 @@ from cqs.checks import as_index, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.masks.conversion import is_causal_bias
 from cqs.masks.entries import Entries, entries
+from cqs.pickling import reduce_compactly
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.types import Array
 
@@ -137,6 +138,8 @@ class Relative:
     """
 
     table: Array
+
+    __reduce__ = reduce_compactly
 
     def __post_init__(self) -> None:
         if not hasattr(self.table, "shape") or not hasattr(self.table, "dtype"):
