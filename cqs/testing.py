@@ -191,6 +191,9 @@ def assert_exact_gradients(
     they would be if all visible weights and gradients of scores were the smallest normal number, 6e-5 in float16. If
     one row has scores in the thousands, its weights are inaccurate in float32, and errors in other rows may go
     unnoticed.
+
+    Each gradient is judged by its own dtype. One in float32 of 16-bit inputs, such as that of a float32 bias, is only
+    that accurate if the backward pass had the output in float32. Otherwise round it to the inputs' dtype first.
     """
     q, k, v, dout = (as_numpy(name, x) for name, x in (("q", q), ("k", k), ("v", v), ("dout", dout)))
     problem = AttentionProblem.of(q, k, v, mask=mask, is_causal=is_causal, scale=scale)
