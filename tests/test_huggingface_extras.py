@@ -11,7 +11,7 @@ from cqs.huggingface.masks import mask_of
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers", minversion="5.4")
 
-from test_architectures import KINDS, example_of  # noqa: E402
+from test_architectures import KINDS, UNGROUPED, distance, example_of, inputs_of, model_of, output, small  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
 
@@ -92,3 +92,30 @@ def test_gradients_and_maps_are_those_of_the_models_own_attention(kind: str) -> 
     gradients = [torch.autograd.grad(x[0], model.get_input_embeddings().weight, dout)[0] for x in (found, own)]
     for x, expected in (gradients, *zip(of_tokens.values(), weights, strict=True)):
         torch.testing.assert_close(x, expected, rtol=0, atol=1e-3 * float(expected.detach().abs().max()))
+
+
+def test_a_model_may_pass_its_tokens_to_attention() -> None:
+    if "glm5_next_text" not in KINDS:
+        pytest.skip("this version of transformers has no glm5_next_text")
+    cqs.huggingface.register()
+    torch.manual_seed(0)
+    sizes = {"qk_rope_head_dim": 0, "index_kpool": 2, "linear_head_dim": 8, "linear_num_heads": 2}
+    model = model_of("glm5_next_text", UNGROUPED | sizes)
+    given = inputs_of(model)
+    assert distance(output(model, given, "cqs"), output(model, given, "eager"), given) < 1e-4
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "x"),
+    [("llava_onevision1_5", "mm_token_type_ids", [[0, 0, 0, 0]]), ("llava_onevision", "logits_to_keep", [1, 3])],
+)
+def test_a_model_of_images_may_pass_its_arguments_to_attention(kind: str, name: str, x: list[Any]) -> None:
+    if kind not in KINDS:
+        pytest.skip(f"this version of transformers has no {kind}")
+    cqs.huggingface.register()
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(kind)
+    parts = {part: small(type(getattr(config, part)), UNGROUPED) for part in ("text_config", "vision_config")}
+    model = transformers.AutoModelForImageTextToText.from_config(type(config)(**parts)).eval()
+    given = {"input_ids": torch.tensor([[5, 6, 7, 8]]), name: torch.tensor(x)}
+    torch.testing.assert_close(output(model, given, "cqs"), output(model, given, "eager"))

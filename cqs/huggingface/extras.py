@@ -9,11 +9,11 @@ from cqs.types import Array
 __all__ = ["check_extras", "selection_of", "with_sinks"]
 
 # Names of tensors that do not affect attention. Many models pass on whatever they are called with, so these include
-# what tokenizers return.
+# what tokenizers and processors return.
 _HARMLESS = (
     "position_ids", "cache_position", "cu_seq_lens_q", "cu_seq_lens_k", "num_items_in_batch", "labels",
     "token_type_ids", "special_tokens_mask", "offset_mapping", "length", "overflow_to_sample_mapping", "seq_idx",
-    "shift_labels", "assistant_masks",
+    "shift_labels", "assistant_masks", "input_ids", "mm_token_type_ids", "logits_to_keep",
 )  # fmt: skip
 
 
