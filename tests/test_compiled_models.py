@@ -158,6 +158,17 @@ def test_what_records_operators_records_attention() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")  # of `torch.jit`, and of its tracer
+def test_a_scale_may_be_computed_from_a_traced_shape() -> None:
+    def attend(x: Any) -> Any:
+        return cqs.autograd.attention(x, x, x, scale=x.shape[-1] ** -1.0)
+
+    x = numbers(2, 30, 8).detach()
+    assert torch.equal(torch.jit.trace(attend, x)(x + 1), attend(x + 1))
+    with pytest.raises(OptionError, match="`scale` must be a number, which has no gradient"):
+        torch.jit.trace(lambda s: cqs.autograd.attention(x, x, x, scale=s), torch.ones((), requires_grad=True))
+
+
+@pytest.mark.filterwarnings("ignore")  # of `torch.jit`, and of its tracer
 def test_a_result_is_never_stored_in_a_graph() -> None:
     from torch.fx.experimental.proxy_tensor import make_fx
 

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from cqs.autograd.passes import Changing, backward, forward, refuse_derivative
+from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
 from cqs.checks import is_distributed
@@ -117,6 +118,9 @@ def attend(
     In that case `cqs.autograd.attention` itself computes it, or says what is wrong with them. This function is traced,
     so invalid numbers raise their errors when the graph runs. `seed` is only for dropout.
     """
+    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    if is_tracing and isinstance(scale, torch.Tensor) and not may_have_derivative(scale):
+        scale = float(scale)  # sizes are tensors there, and so is `width ** -0.5`; PyTorch's attention does the same
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
