@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import cast
 
-from cqs.backend.arrays import dtype_of, is_out_of_memory, namespace_of
+from cqs.backend.arrays import concat_rows, dtype_of, is_out_of_memory, namespace_of
 from cqs.backend.threads import watched_by
 from cqs.events import Emit, TaskRetried, TileAdvanced, TileDone
 from cqs.feeds import Direct, Feed
@@ -176,7 +176,7 @@ class Computation:
         with self._watched(task, bundle, start):
             partial = attend_per_head(
                 self.attend,
-                queries[0] if len(queries) == 1 else xp.concat(queries, axis=-2),
+                queries[0] if len(queries) == 1 else concat_rows(xp, queries),
                 chunks,
                 scale=self.problem.scale,
                 region=Region.of(bundle, self.problem.mask, self.scores),

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
+import fake_cudnn
 import fake_cupy
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from problems import DTYPES
 import cqs
 from cqs.kernels import cudnn_missing
 from cqs.masks import Causal, Documents, Mask, SlidingWindow
-from cqs.testing import assert_exact
+from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.trace import Recorder
 
 _HAS_CUPY = importlib.util.find_spec("cupy") is not None
@@ -94,6 +95,25 @@ def test_arrays_on_the_device_stay_there(cupy: ModuleType, dtype: str) -> None:
         assert isinstance(lse, cupy.ndarray)
         assert cupy.asnumpy(into).tobytes() == cupy.asnumpy(out).tobytes()
         assert_exact(cupy.asnumpy(out), *given, is_causal=True, lse=cupy.asnumpy(lse))
+
+
+def test_many_small_groups_of_a_huge_array_are_joined(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    stride, W = 1 << 31, 73  # bytes between batch entries, as in a long cache; a task has 9 groups
+    if cupy.ndarray.__module__.startswith("fake"):  # which is too small and too slow for that
+        stride, W = 1 << 16, 3
+        monkeypatch.setattr("fake_cupy.functions.JOINED_ARRAYS", 1)
+        monkeypatch.setattr("fake_cupy.functions.JOINED_STRIDES", stride)
+        monkeypatch.setattr("cqs.backend.arrays._JOINED_STRIDES", stride, raising=False)
+        fake_cudnn.install(monkeypatch)
+    given = np.random.default_rng(0).standard_normal((2, 1, 73, 8)).astype(np.float16)
+    x = cupy.empty((2, 1, stride // 16, 8), np.float16)[:, :, :73]
+    x[...] = cupy.asarray(given)
+    for kernel in [*kernels("float16"), "reference"]:
+        out, lse = cqs.attention(x, x, x, workers=W, kernel=kernel, return_lse=True)
+        assert_exact(out, given, given, given)
+    assert_exact_gradients(cqs.attention_backward(x, x, x, x, out, lse, workers=W), *[given] * 4)
+    weights = cqs.attention_map(x, x, lse, rows=2, columns=2, workers=W)
+    np.testing.assert_allclose(weights.get(), cqs.attention_map(given, given, rows=2, columns=2), rtol=1e-4)
 
 
 @pytest.mark.parametrize("has_own_stream", [False, True])

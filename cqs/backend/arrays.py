@@ -29,6 +29,7 @@ from cqs.types import Array, DType, Namespace
 __all__ = [
     "can_adopt",
     "can_replace",
+    "concat_rows",
     "dtype_of",
     "is_cupy",
     "is_dual",
@@ -53,6 +54,7 @@ __all__ = [
 ]
 
 _ONLY_NUMPY = {np.ndarray}
+_JOINED_STRIDES = 1 << 31  # bytes; see `concat_rows`
 _OUT_OF_MEMORY = (
     "DefaultCPUAllocator: can't allocate memory",  # torch, on Linux and macOS
     "DefaultCPUAllocator: not enough memory",  # on Windows
@@ -213,6 +215,22 @@ def can_adopt(array: Array) -> bool:
     base = array if array.base is None else array.base
     is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == array.nbytes
     return is_own and array.flags.writeable and array.flags.c_contiguous
+
+
+def concat_rows(xp: Namespace, arrays: Sequence[Array], out: Array | None = None) -> Array:
+    """Concatenate arrays `(*, rows, width)` along their rows; into `out` if that is given.
+
+    CuPy cuts strides to 32 bits when it joins more than 8 small arrays. So views of a huge array are copied one by one.
+    """
+    if not (is_cupy(xp) and any(abs(stride) >= _JOINED_STRIDES for x in arrays for stride in x.strides)):
+        return xp.concat(arrays, axis=-2) if out is None else xp.concat(arrays, axis=-2, out=out)
+    *lead, _, width = arrays[0].shape
+    joined = xp.empty((*lead, sum(x.shape[-2] for x in arrays), width), dtype=arrays[0].dtype) if out is None else out
+    first = 0
+    for x in arrays:
+        joined[..., first : first + x.shape[-2], :] = x
+        first += x.shape[-2]
+    return joined
 
 
 def row_dots(a: Array, b: Array, dtype: DType) -> Array:

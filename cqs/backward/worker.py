@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Self
 
-from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
+from cqs.backend.arrays import concat_rows, dtype_of, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.heads import Differentiate
 from cqs.backward.kernel import QueryRows
@@ -166,6 +166,4 @@ def _joined(parts: Sequence[QueryRows]) -> QueryRows:
         return parts[0]
     xp = namespace_of(q=parts[0].q)
     q, dout, lse, delta = zip(*parts, strict=True)
-    return QueryRows(
-        xp.concat(q, axis=-2), xp.concat(dout, axis=-2), xp.concat(lse, axis=-1), xp.concat(delta, axis=-1)
-    )
+    return QueryRows(concat_rows(xp, q), concat_rows(xp, dout), xp.concat(lse, axis=-1), xp.concat(delta, axis=-1))

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.backend.arrays import concat_rows, dtype_of, namespace_of
 from cqs.backend.threads import raise_if_stopped
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.contract import KeyChunk
@@ -68,4 +68,4 @@ def _gather(xp: Namespace, arrays: Sequence[Array], pieces: Sequence[range]) -> 
     """Concatenate the keys (or values) of some columns; a view if they are adjacent in one array."""
     places = in_chunks(pieces, [array.shape[-2] for array in arrays])
     parts = [arrays[n][..., part.start : part.stop, :] for n, part in places]
-    return parts[0] if len(parts) == 1 else xp.concat(parts, axis=-2)
+    return parts[0] if len(parts) == 1 else concat_rows(xp, parts)

@@ -6,7 +6,7 @@ from math import prod
 from typing import Any
 
 from cqs.backend import CudaDevice
-from cqs.backend.arrays import dtype_of, is_cupy, namespace_of
+from cqs.backend.arrays import concat_rows, dtype_of, is_cupy, namespace_of
 from cqs.backend.threads import raise_if_stopped
 from cqs.kernels import blockwise, cudnn_graphs
 from cqs.kernels.blocks import in_chunks
@@ -212,7 +212,7 @@ def _side_by_side(xp: Namespace, arrays: Sequence[Array]) -> Array:
     *heads, _, width = arrays[0].shape
     shape = (*heads, sum(array.shape[-2] for array in arrays), width)
     joined = _empty(xp, shape, xp.uint16, arrays[0].device, by_token=True)
-    xp.concat([array.view(xp.uint16) for array in arrays], axis=-2, out=joined)
+    concat_rows(xp, [array.view(xp.uint16) for array in arrays], out=joined)
     return joined.view(arrays[0].dtype)
 
 

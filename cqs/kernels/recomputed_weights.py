@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from cqs.backend.arrays import is_numpy, namespace_of
+from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.threads import Workspace
 from cqs.kernels.region import Hidden, Region
 from cqs.kernels.weighted_sum import weighted_sum
@@ -61,7 +61,7 @@ class Blocks:
         if len(parts) == 1:
             return self._xp.astype(parts[0], dtype, copy=False)
         if not self._is_numpy:
-            return self._xp.concat([self._xp.astype(part, dtype, copy=False) for part in parts], axis=-2)
+            return concat_rows(self._xp, [self._xp.astype(part, dtype, copy=False) for part in parts])
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
         return np.concatenate(parts, axis=-2, out=self._space.buffer(name, shape, np.dtype(dtype)))
 

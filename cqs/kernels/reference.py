@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.backend.arrays import concat_rows, dtype_of, namespace_of
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import weighted_sum
@@ -30,8 +30,8 @@ def attend(
     xp = namespace_of(q=q)
     dtype = dtype_of(xp, DTYPES[dtype_name(q)].accumulator)
     q = xp.astype(q, dtype)
-    k = xp.astype(xp.concat([chunk.k for chunk in chunks], axis=-2), dtype)
-    v = xp.astype(xp.concat([chunk.v for chunk in chunks], axis=-2), dtype)
+    k = xp.astype(concat_rows(xp, [chunk.k for chunk in chunks]), dtype)
+    v = xp.astype(concat_rows(xp, [chunk.v for chunk in chunks]), dtype)
     *batch, H, T, D = q.shape
     *_, G, S, E = v.shape
 

@@ -7,7 +7,7 @@ from typing import Self
 
 import numpy as np
 
-from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
+from cqs.backend.arrays import concat_rows, dtype_of, namespace_of, plain_arithmetic
 from cqs.backend.threads import Workspace, compute_threads
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
@@ -189,4 +189,4 @@ def _tokens(groups: Sequence[Group]) -> Integers:
 
 def _rows(name: str, source: Input, heads: HeadBlock | None, groups: Sequence[Group]) -> Array:
     parts = [read_group(name, source, None if heads is None else heads.of_queries, group) for group in groups]
-    return parts[0] if len(parts) == 1 else namespace_of(q=parts[0]).concat(parts, axis=-2)
+    return parts[0] if len(parts) == 1 else concat_rows(namespace_of(q=parts[0]), parts)

@@ -11,6 +11,7 @@ from fake_cupy.machine import now
 
 COMPARISONS = frozenset(["allclose", "array_equal", "array_equiv"])  # NumPy returns a bool, CuPy an array
 WRITTEN = {"copyto": (0,), "put": (0,), "putmask": (0,), "place": (0,), "fill_diagonal": (0,), "put_along_axis": (0,)}
+JOINED_ARRAYS, JOINED_STRIDES = 8, 1 << 31  # see `_refuse_long_strides`
 
 
 def call(name: str, function: Callable[..., Any], args: Any, kwargs: Any, written: Sequence[int] = ()) -> Any:
@@ -19,6 +20,7 @@ def call(name: str, function: Callable[..., Any], args: Any, kwargs: Any, writte
     arrays: list[Any] = []
     plain, named = _unwrap(args, arrays), _unwrap(kwargs, arrays)
     _refuse_small_floats(name, arrays)
+    _refuse_long_strides(name, args)
     outs = [args[i] for i in (*written, *WRITTEN.get(name, ()), *range(_n_inputs(function), len(args)))]
     outs += _flat(kwargs.get("out"))
     for array in arrays:
@@ -239,3 +241,11 @@ def _refuse_small_floats(name: str, arrays: list[Any]) -> None:
                 raise NotImplementedError(
                     f"matmul of {a.dtype} in {a.ndim} dimensions: CuPy fails, or computes in float32"
                 )
+
+
+def _refuse_long_strides(name: str, args: Any) -> None:
+    """CuPy joins more than 8 small arrays by `_concatenate_single_kernel`, which casts their strides to `int`."""
+    if name in ("concat", "concatenate") and len(args[0]) > JOINED_ARRAYS:
+        for a in args[0]:
+            if any(n > 1 and abs(stride) >= JOINED_STRIDES for n, stride in zip(a.shape, a.strides, strict=True)):
+                raise NotImplementedError(f"concatenation with strides {a.strides}: CuPy reads at other addresses")
