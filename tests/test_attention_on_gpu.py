@@ -116,6 +116,12 @@ def test_many_small_groups_of_a_huge_array_are_joined(cupy: ModuleType, monkeypa
     np.testing.assert_allclose(weights.get(), cqs.attention_map(given, given, rows=2, columns=2), rtol=1e-4)
 
 
+@pytest.mark.parametrize("softcap", [1e36, float(np.finfo(np.float32).max)])
+def test_a_huge_softcap_changes_nothing(cupy: ModuleType, softcap: float) -> None:
+    q, k, v = inputs("float32", 64)
+    assert_exact(cqs.attention(q, k, v, softcap=softcap, backend="cupy"), q, k, v)
+
+
 @pytest.mark.parametrize("has_own_stream", [False, True])
 def test_a_score_mod_reads_what_the_caller_has_queued(cupy: ModuleType, has_own_stream: bool) -> None:
     q, k, v = inputs("float32", 64)

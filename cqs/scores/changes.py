@@ -7,6 +7,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from cqs.backend.arrays import is_cupy
 from cqs.broadcasting import index_before_broadcast
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.entries import check_broadcast, entry, shape_of
@@ -20,6 +21,7 @@ from cqs.types import Array, Namespace
 __all__ = ["Scores"]
 
 _LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, larger ones change none
+_HUGE_CAP, _UNCAPPED = 2.0**64, 2.0**32  # a cap above the first changes no digit of scores below the second
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -146,7 +148,7 @@ class Scores:
     def apply(self, xp: Namespace, scores: Array, queries: range, keys: range) -> Array:
         """Return the new scores `(..., t, s)` of some queries and keys. The changes must be the same for all heads."""
         if self.softcap is not None:
-            scores = xp.tanh(scores / self.softcap) * self.softcap
+            scores = _capped(xp, scores, self.softcap)
         q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
         k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
         if isinstance(self.bias, ALiBi):
@@ -174,6 +176,14 @@ class Scores:
         if self.score_mod is not None:
             scores = xp.astype(self.score_mod(scores, q_idx, k_idx), scores.dtype)  # type: ignore[call-arg, misc]
         return scores
+
+
+def _capped(xp: Namespace, scores: Array, cap: float) -> Array:
+    """Return `cap * tanh(scores / cap)`."""
+    capped = xp.tanh(scores / cap) * cap
+    if cap > _HUGE_CAP and is_cupy(xp):  # the quotient may be subnormal, which is 0 in CuPy
+        return xp.where(xp.abs(scores) < _UNCAPPED, scores, capped)
+    return capped
 
 
 def _check_softcap(softcap: Any) -> None:

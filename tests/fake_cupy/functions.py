@@ -11,6 +11,7 @@ from fake_cupy.machine import now
 
 COMPARISONS = frozenset(["allclose", "array_equal", "array_equiv"])  # NumPy returns a bool, CuPy an array
 WRITTEN = {"copyto": (0,), "put": (0,), "putmask": (0,), "place": (0,), "fill_diagonal": (0,), "put_along_axis": (0,)}
+ARITHMETIC = frozenset(["mul", "rmul", "imul", "multiply", "truediv", "rtruediv", "itruediv", "divide", "exp"])
 JOINED_ARRAYS, JOINED_STRIDES = 8, 1 << 31  # see `_refuse_long_strides`
 
 
@@ -29,7 +30,7 @@ def call(name: str, function: Callable[..., Any], args: Any, kwargs: Any, writte
 
     def work() -> Any:
         with np.errstate(all="ignore"), warnings.catch_warnings(action="ignore", category=RuntimeWarning):
-            return function(*plain, **named)
+            return _flushed(name, function(*plain, **named))
 
     with machine.lock:
         result = machine.submit(lane, name, uses, work)
@@ -249,3 +250,10 @@ def _refuse_long_strides(name: str, args: Any) -> None:
         for a in args[0]:
             if any(n > 1 and abs(stride) >= JOINED_STRIDES for n, stride in zip(a.shape, a.strides, strict=True)):
                 raise NotImplementedError(f"concatenation with strides {a.strides}: CuPy reads at other addresses")
+
+
+def _flushed(name: str, result: Any) -> Any:
+    """Set subnormal float32 results of arithmetic to 0, since CuPy compiles all kernels with `-ftz=true`."""
+    if name in ARITHMETIC and isinstance(result, np.ndarray) and result.dtype == np.float32:
+        result[np.abs(result) < np.finfo(np.float32).tiny] *= 0
+    return result
