@@ -18,8 +18,9 @@ import pytest
 from problems import DTYPES
 
 import cqs
+from cqs.errors import OptionError
 from cqs.kernels import cudnn_missing
-from cqs.masks import Causal, Documents, Mask, SlidingWindow
+from cqs.masks import Causal, Documents, Mask, Predicate, SlidingWindow
 from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.trace import Recorder
 
@@ -120,6 +121,19 @@ def test_many_small_groups_of_a_huge_array_are_joined(cupy: ModuleType, monkeypa
 def test_a_huge_softcap_changes_nothing(cupy: ModuleType, softcap: float) -> None:
     q, k, v = inputs("float32", 64)
     assert_exact(cqs.attention(q, k, v, softcap=softcap, backend="cupy"), q, k, v)
+
+
+def test_a_function_that_mixes_numpy_and_cupy_is_told_so(cupy: ModuleType) -> None:
+    q, k, v = inputs("float32", 64)
+    table = np.linspace(-2, 2, 64, dtype=np.float32)
+    there = cupy.asarray(table)
+    for function in (
+        {"score_mod": lambda score, b, h, i, j: score + table[j]},
+        {"mask": Predicate(lambda b, h, i, j: there[i] < there[j])},
+        {"mask": Predicate(lambda b, h, i, j: (there[i] < there[j]) & (j < i))},
+    ):
+        with pytest.raises(OptionError, match="a mask is computed by NumPy, and scores by CuPy"):
+            cqs.attention(q, k, v, backend="cupy", **function)
 
 
 @pytest.mark.parametrize("has_own_stream", [False, True])

@@ -11,6 +11,8 @@ from cqs.errors import CQSError, OptionError
 
 __all__ = ["described", "of_arrays", "takes", "uses_argument"]
 
+_MIXED = ("Implicit conversion to a NumPy array", "Unsupported type <class 'numpy.ndarray'>")  # messages of CuPy
+
 
 def described(function: Callable[..., Any]) -> str:
     """Return a function's name and parameters, for an error message.
@@ -40,6 +42,8 @@ def of_arrays(name: str, rule: str) -> Iterator[None]:
         remedy = (
             "its arguments are arrays: use &, |, ~, `where` and `isin`, in place of `and`, `or`, `not`, `if` and `in`"
         )
+        if any(message in str(error) for message in _MIXED):
+            remedy = "a mask is computed by NumPy, and scores by CuPy: move its tables by `x.get()` or `cupy.asarray`"
         raise OptionError.of(name, rule, f"{type(error).__name__}: {error}", remedy) from error
 
 
