@@ -33,6 +33,14 @@ def test_every_call_computes_on_the_device_of_its_arrays(machine: Machine) -> No
         assert_exact_gradients([gradient.get() for gradient in gradients], *[X[:, :50]] * 4)
 
 
+def test_gradients_of_cupy_arrays_take_no_score_mod(machine: Machine) -> None:
+    import cupy
+
+    x = cupy.asarray(X[:, :50])
+    with pytest.raises(BackendError, match="`score_mod` must be left out for gradients of CuPy arrays"):
+        cqs.attention_backward(x, x, x, x, x, x[..., 0], score_mod=lambda score, b, h, i, j: 2 * score)
+
+
 def test_a_compiler_that_is_too_new_for_the_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     install(monkeypatch, n_devices=1)
     import cupy

@@ -59,6 +59,9 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         raise OptionError.of("score_mod", "take (score, b, h, q_idx, k_idx)", described(score_mod), remedy)
     if is_empty(problem):
         return score_mod
+    if of_tensors and is_cupy_array(like):
+        rule = "be left out for gradients of CuPy arrays, since PyTorch differentiates it"
+        raise BackendError.of("score_mod", rule, repr(score_mod), "give torch tensors, or use `bias` or `softcap`")
     if of_tensors and find_spec("torch") is None:
         rule, remedy = "be left out without PyTorch, which differentiates it", "install `cqs-attention[torch]`"
         raise BackendError.of("score_mod", rule, repr(score_mod), remedy)
