@@ -10,7 +10,7 @@ from slow_device import on_host
 import cqs
 from cqs import Partial, Tiler
 from cqs.backend import HostDevice
-from cqs.errors import DTypeError
+from cqs.errors import DTypeError, OptionError
 from cqs.events import DeviceBusy
 from cqs.schedule import Rates, Scheduler, Setting
 from cqs.testing import assert_exact
@@ -105,3 +105,8 @@ def test_rows_that_are_changed_in_the_machine_come_as_they_are(halves: list[np.n
         Tiler(plan, np.empty_like(halves[0]), options["sink_logits"][:, None]).add(TaskResult(plan.task(0), (rounded,)))
     assert_exact(cqs.attention(*halves, **options), *halves, sink_logits=options["sink_logits"])
     assert cqs.plan(*halves, out=np.empty((4, 701, 16), np.float32), devices=[HostDevice()]).result_dtype == "float32"
+
+
+def test_a_ring_on_a_device_is_not_told_to_leave_out_what_was_not_given() -> None:
+    with pytest.raises(OptionError, match="devices always have one, so take 'cqs' or 'tiles'"):
+        cqs.plan(*[(2, 100, 8)] * 3, strategy="ring", workers=3, devices=[HostDevice()])

@@ -246,7 +246,8 @@ class Scheduler:
             remedy = "for cross-attention use strategy='tiles', which reads least there"
             raise OptionError.of("strategy", "not be 'cqs' when q and k differ in tokens", f"{T} and {S}", remedy)
         if self.strategy in ("ring", "tree") and self.memory is not None:
-            remedy = "leave `memory` out, or take 'cqs' or 'tiles'"
+            way_out = "devices always have one, so" if self.setting.devices else "leave `memory` out, or"
+            remedy = f"{way_out} take 'cqs' or 'tiles'"
             raise OptionError.of("strategy", "be 'cqs', 'tiles' or 'auto' under a budget", repr(self.strategy), remedy)
         if self.strategy != "auto":
             return (self.strategy,)
