@@ -16,6 +16,7 @@ from fake_cupy import Machine, RaceError
 
 from cqs.backend.arrays import is_cupy, may_overlap, namespace_of
 from cqs.backend.cuda_libraries import cuda_devices, import_cupy
+from cqs.kernels import cudnn_missing
 
 cupy, fake_gpu = fake_cupy.cupy, fake_cupy.fake_gpu
 
@@ -369,3 +370,9 @@ def test_kernels_are_emulated(cupy: ModuleType, fake_gpu: Machine) -> None:
         cupy.RawModule(code=SCALE).get_function("shift")
     with pytest.raises(NotImplementedError, match="no emulation of kernel 'shift'"):
         cupy.RawKernel('extern "C" __global__ void shift(float* x) {}', "shift")((1,), (1,), (x,))
+
+
+def test_an_installed_cudnn_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cudnn", ModuleType("cudnn"))
+    fake_cupy.install(monkeypatch)
+    assert "is not installed" in str(cudnn_missing())

@@ -33,6 +33,7 @@ def install(monkeypatch: pytest.MonkeyPatch, n_devices: int = 2, memory: int = 1
     machine.allocators, machine.pinned_pool = Allocators(), PinnedMemoryPool()
     machine.pinned_allocator = machine.pinned_pool.malloc
     machine.cublas_modes = {}
+    monkeypatch.setitem(sys.modules, "cudnn", None)  # the real one would take the fake's addresses for a GPU's
     monkeypatch.setitem(_Traces(machine), "traces", None)
     return machine
 
