@@ -72,6 +72,24 @@ def test_a_known_name_with_another_form_is_refused(name: str, x: Any) -> None:
         attend(q, k, v, None, **{name: x})
 
 
+def test_an_unknown_tensor_is_ignored_if_the_caller_says_so() -> None:
+    q, k, v = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8))
+    with pytest.raises(OptionError, match=r"if it does not, `register\(ignore=\['sizes'\]\)`"):
+        attend(q, k, v, CAUSAL, sizes=torch.ones(3))
+    cqs.huggingface.register("ignoring", ignore=["sizes"])
+    ignoring = transformers.AttentionInterface()["ignoring"]
+    out, _ = ignoring(torch.nn.Module(), q, k, v, CAUSAL, sizes=torch.ones(3))
+    assert torch.equal(out.transpose(1, 2), attend(q, k, v, CAUSAL))
+    with pytest.raises(OptionError, match="`other` must be left out"):
+        ignoring(torch.nn.Module(), q, k, v, CAUSAL, other=torch.ones(3))
+
+
+@pytest.mark.parametrize("ignore", ["sizes", None, [3]])
+def test_what_to_ignore_must_be_a_list_of_names(ignore: Any) -> None:
+    with pytest.raises(OptionError, match="`ignore` must be a list of names"):
+        cqs.huggingface.register(ignore=ignore)
+
+
 @pytest.mark.parametrize("kind", ["deepseek_v32", "inkling2_text"])
 def test_gradients_and_maps_are_those_of_the_models_own_attention(kind: str) -> None:
     if kind not in KINDS:

@@ -1,6 +1,6 @@
 """The attention function that layers of `transformers` models call, and its registration."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -12,7 +12,7 @@ from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
 from cqs.errors import BackendError, DTypeError, OptionError
-from cqs.huggingface.extras import check_extras, selection_of, with_sinks
+from cqs.huggingface.extras import check_extras, checked_names, selection_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import And, Causal, Mask
@@ -25,13 +25,16 @@ _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
 
 
-def register(name: str = "cqs", **options: Any) -> None:
+def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any) -> None:
     """Register cqs as an attention implementation of `transformers`, version 5.4 or newer.
 
     Parameters
     ----------
     name : str
         Name of the implementation, by which models select it.
+    ignore : collection of str
+        Names of tensors that a model passes on to attention, and that do not affect it. Those that cqs does not know
+        are refused otherwise. Compare with the implementation "eager" before you rely on this.
     **options
         `workers`, `memory`, `strategy` or `engine`, as in `cqs.attention`, for every call. `memory` is the limit for
         the attention of one layer.
@@ -59,6 +62,7 @@ def register(name: str = "cqs", **options: Any) -> None:
         raise OptionError.of(unknown, f"be one of {', '.join(_OPTIONS)}", repr(options[unknown]), "leave it out")
     if not isinstance(name, str) or not name:
         raise OptionError.of("name", "be a name", repr(name), "as in 'cqs'")
+    ignored = checked_names(ignore)
     Scheduler(options.get("workers"), options.get("strategy", "auto"), options.get("memory"))
     as_engine(options.get("engine"))
     try:
@@ -69,11 +73,11 @@ def register(name: str = "cqs", **options: Any) -> None:
         raise BackendError.of("transformers", "be 5.4 or newer", transformers.__version__, _INSTALL)
     torch = import_module("torch")
     implementations.add(name)
-    transformers.AttentionInterface.register(name, torch.compiler.disable(_attention(options)))
+    transformers.AttentionInterface.register(name, torch.compiler.disable(_attention(options, ignored)))
     transformers.AttentionMaskInterface.register(name, torch.compiler.disable(mask_of))
 
 
-def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
+def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[..., tuple[Array, None]]:
     """Return the attention function that the layers of a model call."""
 
     def attention(
@@ -96,6 +100,7 @@ def _attention(options: dict[str, Any]) -> Callable[..., tuple[Array, None]]:
 
         if query.shape[0] == 1:  # learned queries, for all entries
             query = query.expand(key.shape[0], -1, -1, -1)
+        extras = {name: x for name, x in extras.items() if name not in ignored}
         check_extras(module, query, extras)
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)

@@ -1,12 +1,13 @@
 """Further tensors that layers pass to attention: some change it, most do not, and unknown ones are refused."""
 
+from collections.abc import Collection
 from typing import Any
 
 from cqs.backend.arrays import is_tensor
 from cqs.errors import OptionError
 from cqs.types import Array
 
-__all__ = ["check_extras", "selection_of", "with_sinks"]
+__all__ = ["check_extras", "checked_names", "selection_of", "with_sinks"]
 
 # Names of tensors that do not affect attention. Many models pass on whatever they are called with, so these include
 # what tokenizers and processors return.
@@ -17,12 +18,19 @@ _HARMLESS = (
 )  # fmt: skip
 
 
+def checked_names(ignore: Any) -> frozenset[str]:
+    """Return the names of tensors that the caller wants to be ignored."""
+    if isinstance(ignore, str) or not isinstance(ignore, Collection) or not all(isinstance(x, str) for x in ignore):
+        raise OptionError.of("ignore", "be a list of names", repr(ignore), "as in `ignore=['image_sizes']`")
+    return frozenset(ignore)
+
+
 def check_extras(module: Any, query: Array, extras: dict[str, Any]) -> None:
     """Refuse tensors that may change attention in a way that cqs does not know, given the queries `(B, H, T, D)`."""
     for name, x in extras.items():
         if is_tensor(x) and name not in _HARMLESS and not _is_known(name, x, query):
             rule = "be left out, since it may change attention in a way that cqs does not know"
-            remedy = "remove it from the inputs; a model that makes it needs another implementation of attention"
+            remedy = f"if it does not, `register(ignore=[{name!r}])`; else the model needs another implementation"
             raise OptionError.of(name, rule, f"one of {type(module).__name__}", remedy)
 
 
