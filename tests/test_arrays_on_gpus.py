@@ -53,9 +53,14 @@ def test_a_compiler_that_is_too_new_for_the_driver_is_named(monkeypatch: pytest.
 
 @pytest.fixture
 def on_gpu() -> Iterator[Any]:
-    """A class of tensors that claim to be on a GPU, and leave it only by `cpu`. It notes the threads that use it."""
+    """A class of tensors that claim to be on a GPU, and leave it only by `cpu`. It notes the threads that use it.
+
+    As on a GPU, other tensors may only be indices, or have no axes.
+    """
     torch = pytest.importorskip("torch")
     from torch.overrides import TorchFunctionMode
+
+    from cqs.functions.mixing import tensors_in
 
     gpu = torch.device("cuda", 0)
 
@@ -65,6 +70,10 @@ def on_gpu() -> Iterator[Any]:
         @classmethod
         def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
             cls.threads.add(threading.get_ident())
+            others = (x for x in tensors_in((args, kwargs)) if type(x) is not cls)
+            is_mixed = any(x.ndim or torch._C._functorch.is_batchedtensor(x) for x in others)
+            if is_mixed and function is not torch.Tensor.__getitem__:
+                raise RuntimeError("Expected all tensors to be on the same device")
             return super().__torch_function__(function, types, args, kwargs)
 
         def __dlpack_device__(self) -> tuple[int, int]:
@@ -109,6 +118,17 @@ def test_functions_may_answer_with_tensors_on_the_gpu(on_gpu: Any) -> None:
         x, x, x, mask=Predicate(lambda b, h, i, j: there[i] == there[j]), score_mod=lambda s, b, h, i, j: 2 * s
     )
     assert_exact(out.cpu().numpy(), X, X, X, mask=documents[:, None] == documents, scale=2 * 8**-0.5)
+
+
+def test_a_mask_may_compare_tokens_and_tensors_on_the_gpu(on_gpu: Any) -> None:
+    x, tokens = on_gpu.of(X), np.arange(600)
+    documents, prefixes = on_gpu.of(tokens // 250), on_gpu.of(np.array([100, 300]))
+    is_same, is_earlier = tokens[:, None] // 250 == tokens // 250, tokens <= tokens[:, None]
+    for function, seen in (
+        (lambda b, h, i, j: (documents[i] == documents[j]) & (j <= i), is_same & is_earlier),
+        (lambda b, h, i, j: (j < prefixes[h]) | (j <= i), np.stack([(tokens < n) | is_earlier for n in (100, 300)])),
+    ):
+        assert_exact(cqs.attention(x, x, x, mask=Predicate(function)), X, X, X, mask=seen)
 
 
 def test_a_model_may_pass_a_mask_on_the_gpu(on_gpu: Any) -> None:

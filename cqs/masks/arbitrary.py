@@ -2,8 +2,9 @@
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -111,7 +112,8 @@ class Predicate(PerHeadMask):
         counted in C order, and the query head `h` are of type int. The token numbers `q_idx` and `k_idx` are NumPy
         arrays of shape `(n, 1)` and `(m,)`, so conditions must be combined with `&`, `|` and `~`, not with `and`, `or`
         and `not`, and the answer for a pair must not depend on other pairs. If PyTorch is imported and the function
-        needs tensors, `q_idx` and `k_idx` are tensors; and also `b` and `h`, if it needs that.
+        needs tensors, `q_idx` and `k_idx` are tensors; and also `b` and `h`, if it needs that. `q_idx` and
+        `k_idx` are on a GPU if the function combines them with tensors that are there.
 
     Notes
     -----
@@ -132,6 +134,7 @@ class Predicate(PerHeadMask):
 
     function: Callable[..., Any]
     _calling: Calling = field(default=Calling.ARRAYS, kw_only=True, repr=False)
+    _device: Any = field(default=None, kw_only=True, repr=False)  # of the token numbers, if that is a GPU
     _is_bound: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
@@ -152,35 +155,42 @@ class Predicate(PerHeadMask):
             return self._rule
         *batch, h = index
         b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
-        return _Rule(self.function, b, h, self._calling)
+        return _Rule(self.function, b, h, self._calling, self._device)
 
     @refusing_sharded("mask")
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""
         heads, sample = (*batch, n_heads), (0, 0, np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
         dtypes: list[str] = []  # of its answers
+        gpus: list[Any] = []
 
         def is_right(seen: Any) -> bool:
             dtypes.append(str(getattr(seen, "dtype", type(seen))))
+            gpus.append(seen.device if getattr(seen, "is_cuda", False) else None)
             return "bool" in dtypes[-1]
 
         calling = needed_calling(self.function, sample, is_right)
+        # a GPU takes a single token number from the host, but not a block of them
+        device = gpus[-1] if calling.is_by_pair else None
+        if device is not None:
+            calling = needed_calling(self.function, (0, 0, *_copies(sample[2:], device)), is_right, Calling.TENSORS)
         uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
         lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 
         def answers(calling: Calling, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
-            return _Rule(self.function, b, h, calling).visible(q_idx, k_idx)
+            return _Rule(self.function, b, h, calling, device).visible(q_idx, k_idx)
 
         if math.prod((*heads, n_queries, n_keys)) > 0:
             sizes = math.prod(lead[:-1]), lead[-1], n_queries, n_keys
             calling = checked_calling(
                 "mask", self.function, answers, sizes, calling, returns_tensors="torch.bool" in dtypes
             )
-        return replace(self, _full=() if math.prod(lead) == 1 else lead, _calling=calling, _is_bound=True)
+        full = () if math.prod(lead) == 1 else lead
+        return replace(self, _full=full, _calling=calling, _device=device, _is_bound=True)
 
     @property
     def _rule(self) -> "_Rule":
-        return _Rule(self.function, 0, 0, self._calling)
+        return _Rule(self.function, 0, 0, self._calling, self._device)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, if it is the same for all batch entries and heads; otherwise ask the mask `at` one."""
@@ -199,11 +209,12 @@ class _Rule(EvaluatedMask):
     b: int
     h: int
     calling: Calling
+    device: Any
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, and check the dtype and shape of its result."""
         with of_arrays("mask", "be a function of (b, h, q_idx, k_idx)"):
-            arguments = self.b, self.h, q_idx.copy(), k_idx.copy()  # which the function may change
+            arguments = self.b, self.h, *_copies((q_idx, k_idx), self.device)  # which the function may change
             seen = self.calling.answer(self.function, arguments)
             seen = np.asarray(seen.cpu() if getattr(seen, "is_cuda", False) else seen)
         shape = np.broadcast_shapes(q_idx.shape, k_idx.shape)
@@ -215,6 +226,11 @@ class _Rule(EvaluatedMask):
         except ValueError:
             rule, got = f"return what broadcasts to {shape}", f"shape {seen.shape} from {self.function!r}"
             raise ShapeError.of("mask", rule, got, "index by `q_idx` and `k_idx` alone") from None
+
+
+def _copies(tokens: Iterable[Integers], device: Any) -> list[Any]:
+    """Copy token numbers; to tensors on a device of PyTorch, unless that is None."""
+    return [x.copy() if device is None else import_module("torch").asarray(x.copy(), device=device) for x in tokens]
 
 
 def is_traced(array: Any) -> bool:
