@@ -131,6 +131,15 @@ def test_a_mask_may_compare_tokens_and_tensors_on_the_gpu(on_gpu: Any) -> None:
         assert_exact(cqs.attention(x, x, x, mask=Predicate(function)), X, X, X, mask=seen)
 
 
+def test_a_row_of_tensors_that_a_bias_hides_has_its_weights(on_gpu: Any) -> None:
+    given, bias = X[:, :40], np.zeros((40, 40), np.float32)
+    bias[3] = np.finfo(np.float32).min
+    x, there = on_gpu.of(given), on_gpu.of(bias)
+    out, lse = cqs.attention(x, x, x, bias=there, return_lse=True)
+    assert_exact_gradients(cqs.attention_backward(x, x, x, x, out, lse, bias=there), x, x, x, x, bias=bias)
+    np.testing.assert_allclose(cqs.attention_map(x, x, bias=there).cpu()[:, 3], 1 / 40, rtol=1e-5)
+
+
 def test_a_model_may_pass_a_mask_on_the_gpu(on_gpu: Any) -> None:
     transformers = pytest.importorskip("transformers", minversion="5.4")
     cqs.huggingface.register()

@@ -31,9 +31,9 @@ _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temp
 
 
 def is_coarse(lse: Array) -> bool:
-    """Whether there are `coarse_rows`. Always False on a GPU, whose kernels do not compute rounding errors."""
+    """Whether there are `coarse_rows`. Always False for CuPy, whose kernels do not compute rounding errors."""
     xp = namespace_of(lse=lse)
-    if is_cupy(xp) or getattr(lse, "is_cuda", False):
+    if is_cupy(xp):
         return False
     return any(bool(xp.any(coarse_rows(part))) for part in _parts(lse))
 
