@@ -41,6 +41,15 @@ def test_gradients_of_cupy_arrays_take_no_score_mod(machine: Machine) -> None:
         cqs.attention_backward(x, x, x, x, x, x[..., 0], score_mod=lambda score, b, h, i, j: 2 * score)
 
 
+def test_gradients_of_cupy_arrays_take_no_into(machine: Machine) -> None:
+    import cupy
+
+    x = cupy.asarray(X[:, :50])
+    for xp in (cupy, np):
+        with pytest.raises(OptionError, match="`into` must be left out for arrays on a GPU"):
+            cqs.attention_backward(x, x, x, x, x, x[..., 0], into=[xp.empty(x.shape, np.float32) for _ in "qkv"])
+
+
 def test_a_compiler_that_is_too_new_for_the_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     install(monkeypatch, n_devices=1)
     import cupy

@@ -156,7 +156,7 @@ def attention_backward(
     into : three NumPy arrays, optional
         Arrays that dq, dk and dv are written to, and that are returned: float32, or float64 for float64 inputs. They do
         not count towards `memory`, so memory maps allow gradients that are larger than the machine's memory. Their
-        contents are undefined if the call fails.
+        contents are undefined if the call fails. Not for inputs on a GPU.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`.
 

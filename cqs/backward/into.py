@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from cqs.backend.arrays import namespace_of
+from cqs.backend.arrays import is_on_gpu, namespace_of
 from cqs.backward.gradients import Gradients
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import AttentionProblem, dtype_name
@@ -24,6 +24,9 @@ def checked_into(into: Any, problem: AttentionProblem, read: Mapping[str, Input]
     OptionError, ShapeError, DTypeError, BackendError
         If it is not three writeable NumPy arrays for the sums, which share no memory or file with any other.
     """
+    if is_on_gpu(like_of(read["q"])):
+        remedy = "take the gradients that are returned; only NumPy arrays are written to"
+        raise OptionError.of("into", "be left out for arrays on a GPU", type(into).__name__, remedy)
     if not isinstance(into, tuple | list) or len(into) != 3 or not all(isinstance(x, np.ndarray) for x in into):
         got = ", ".join(type(x).__name__ for x in (into if isinstance(into, tuple | list) else [into])) or "none"
         remedy = "for files, give what `np.lib.format.open_memmap(path, 'w+', dtype, shape)` returns"
