@@ -123,6 +123,23 @@ def test_a_huge_softcap_changes_nothing(cupy: ModuleType, softcap: float) -> Non
     assert_exact(cqs.attention(q, k, v, softcap=softcap, backend="cupy"), q, k, v)
 
 
+@pytest.mark.parametrize("memory", [None, "8 MiB"])
+@pytest.mark.parametrize("low", [-1e9, float(np.finfo(np.float32).min)])
+def test_a_row_that_a_bias_hides_has_its_weights(cupy: ModuleType, low: float, memory: str | None) -> None:
+    given = np.random.default_rng(0).standard_normal((2, 2, 2, 40, 8), dtype=np.float32)
+    bias = np.zeros((2, 2, 2, 40, 1), np.float32)
+    bias[1, 0, 1, 30] = bias[0, 1, 0, 7] = low
+    x, options = cupy.asarray(given), {"bias": cupy.asarray(bias), "is_causal": True}
+    out, lse = cqs.attention(x, x, x, return_lse=True, **options)
+    gradients = cqs.attention_backward(x, x, x, x, out, lse, memory=memory, **options)
+    assert_exact_gradients(gradients, *[given] * 4, bias=bias, is_causal=True)
+    sinks, halved = np.array([low, 0], np.float32), {"score_mod": lambda score, b, h, i, j: score / 2}
+    for here, there in (({}, {}), ({"sink_logits": sinks}, {"sink_logits": cupy.asarray(sinks)}), (halved, halved)):
+        expected = cqs.attention_map(given, given, bias=bias, is_causal=True, **here)
+        found = cqs.attention_map(x, x, memory=memory, **options, **there)
+        np.testing.assert_allclose(found.get(), expected, atol=1e-5)
+
+
 def test_a_function_that_mixes_numpy_and_cupy_is_told_so(cupy: ModuleType) -> None:
     q, k, v = inputs("float32", 64)
     table = np.linspace(-2, 2, 64, dtype=np.float32)

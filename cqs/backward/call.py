@@ -181,7 +181,7 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error, except for CuPy arrays.
+    once more to recover its rounding error.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References

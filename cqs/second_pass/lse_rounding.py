@@ -2,7 +2,8 @@
 
 If a bias of -1e9 hides all n keys of a row, its log-sum-exp is -1e9 + log(n), which float32 rounds to -1e9. Weights
 that are recomputed from that number are 1 instead of 1/n. Kernels know the rounding error, the `rest` of a `Partial`,
-but `cqs.attention` does not return it. So such rows are computed again.
+but `cqs.attention` does not return it. So such rows are computed again. Kernels for CuPy have no `rest`. There, the
+rounded number is subtracted from all scores, and the log-sum-exp of the differences is the error.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from cqs.call import prepare_call
 from cqs.engines import Engine
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Ranges
+from cqs.partial import LogSum
 from cqs.problem import AttentionProblem
 from cqs.schedule.task import even_cuts
 from cqs.scores import ALiBi, Relative
@@ -31,10 +33,8 @@ _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temp
 
 
 def is_coarse(lse: Array) -> bool:
-    """Whether there are `coarse_rows`. Always False for CuPy, whose kernels do not compute rounding errors."""
+    """Whether there are `coarse_rows`."""
     xp = namespace_of(lse=lse)
-    if is_cupy(xp):
-        return False
     return any(bool(xp.any(coarse_rows(part))) for part in _parts(lse))
 
 
@@ -83,17 +83,38 @@ def rounding_errors(
     xp, coarse = namespace_of(lse=lse), coarse_rows(lse)
     seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
-    with prepare_call(
-        q, k, dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
-        workers=workers if memory is None else None,
-        softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
-        kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
-    ) as call:  # fmt: skip
-        tiler = Tiler(call.plan, call.target.open(), call.sink_logits)
-        call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), tiler.add)
-        total = tiler.result()
-        again, rest = call.hand_out(total.lse), call.hand_out(total.rest)
+
+    def computed(score_mod: Callable[..., Array] | None, sink_logits: Array | None) -> LogSum:
+        with prepare_call(
+            q, k, dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
+            workers=workers if memory is None else None,
+            softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
+            kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
+        ) as call:  # fmt: skip
+            tiler = Tiler(call.plan, call.target.open(), call.sink_logits)
+            call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), tiler.add)
+            total = tiler.result()
+            return LogSum(call.hand_out(total.lse), call.hand_out(total.rest))
+
+    if is_cupy(xp):
+        shift = xp.where(coarse, lse, xp.zeros_like(lse))
+        rest = computed(_shifted(score_mod, shift), None).lse
+        if sink_logits is not None:
+            rest = xp.logaddexp(rest, sink_logits.astype(lse.dtype)[..., None] - shift)
+        again = shift + rest
+    else:
+        again, rest = computed(score_mod, sink_logits)
     return xp.where(coarse & (again == lse), rest, xp.zeros_like(rest))
+
+
+def _shifted(score_mod: Callable[..., Array] | None, shift: Array) -> Callable[..., Array]:
+    """Return a `score_mod` that applies another one, and then subtracts a number for each query, `(*B, H, T)`."""
+    of_entries = shift.reshape(-1, *shift.shape[-2:])
+
+    def shifted(scores: Array, b: int, h: int, q_idx: Array, k_idx: Array) -> Array:
+        return (scores if score_mod is None else score_mod(scores, b, h, q_idx, k_idx)) - of_entries[b, h][q_idx]
+
+    return shifted
 
 
 def dummy_values(problem: AttentionProblem, like: Array) -> Array:
