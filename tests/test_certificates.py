@@ -144,6 +144,13 @@ def test_a_value_where_another_kind_belongs_is_refused(field: str, value: Any) -
         Certificate.from_json(json.dumps(values)).verify()
 
 
+@pytest.mark.parametrize(("name", "part"), [("product", "inner"), ("lift", "cover")])
+def test_a_negative_prime_in_a_part_is_refused(name: str, part: str) -> None:
+    values = json.loads(certificate(name).to_json())
+    values["construction"][part]["p"] = -3  # the elements of a part are computed before its prime is checked
+    assert is_refused(json.dumps(values))
+
+
 def test_nothing_covers_no_residues() -> None:
     listed = {"kind": "listed", "modulus": 0, "base": []}
     text = json.dumps({"format": "cqs.certificate/1", "modulus": 0, "base": [], "construction": listed})

@@ -115,7 +115,7 @@ def _by_terms(p: int, d: int) -> Iterator[tuple[int, ...]]:
 
 def _power(matrix: Matrix, n: int, p: int) -> Matrix:
     power = np.eye(len(matrix), dtype=np.int64)
-    while n:
+    while n > 0:  # a forged certificate may bring a negative n, which no shift makes 0
         if n & 1:
             power = power @ matrix % p
         matrix = matrix @ matrix % p
