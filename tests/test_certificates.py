@@ -233,6 +233,11 @@ def test_a_lift_that_claims_more_than_its_ruler_measures_does_not_hold(monkeypat
         check_all(built.steps())
 
 
+def test_a_lift_that_reaches_further_than_it_must_does_not_call_that_half() -> None:
+    claims = "\n".join(map(str, lift(singer(2), (0, 1, 4, 6), 50).certificate.steps()))
+    assert "L v = 42, which is at least half of the way around Z_50" in claims
+
+
 def test_a_base_that_misses_a_single_residue_is_no_cover() -> None:
     with pytest.raises(CertificateError, match="theta"):
         Certificate(8, (0, 1, 3), Listed(8, (0, 1, 3))).verify()  # 4 is its own negative

@@ -81,9 +81,9 @@ class Lift:
         )
         is_whole = 2 * L * v + 1 >= W
         sign = r"\le" if is_whole else ">"
+        share = "which is at least half of the way around" if is_whole else f"of {W // 2} that it takes for"
         yield Step(
-            f"so D + {v} R reaches every x from 0 to L v = {L * v}"
-            + (f", which is half of the way around Z_{W}" if is_whole else f", of {W // 2} that it takes for Z_{W}"),
+            f"so D + {v} R reaches every x from 0 to L v = {L * v}, {share} Z_{W}",
             rf"x = (a - b) + {v}\,(r - r'), \quad W = {W} {sign} 2 L v + 1 = {2 * L * v + 1}",
             lambda: (L * v >= W // 2) is is_whole,
         )
