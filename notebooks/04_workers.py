@@ -87,8 +87,8 @@ for dtype in (np.float16, np.float32, np.float64):
 # = e^{\ell_a - \ell} o_a + e^{\ell_b - \ell} o_b, \qquad \ell = \log(e^{\ell_a} + e^{\ell_b}). $$
 #
 # In the last form no exponent is above 0. This is `cqs.merge`. For the example, $\ell_a = \ell_b = \log 5$, $o_a = 16$
-# and $o_b = 30$: equal weights, and $(16 + 30)/2 = 23$. (A third number, `rest`, is the rounding error of $\ell$. It
-# only matters for scores in the millions.)
+# and $o_b = 30$: equal weights, and $(16 + 30)/2 = 23$. (A third number, `rest`, is the rounding error of $\ell$.
+# Without it, scores near 1000 can cost two or three digits.)
 
 # %%
 a = Partial(np.array([[16.0]]), np.array([np.log(5.0)]))
