@@ -364,8 +364,8 @@ assert np.isclose(plan.problem.flops(plan.load(task)) / plan.held_bytes(task), 2
 # leads to FlashAttention.
 #
 # The page [GPUs](../docs/how-to/gpu.md) explains how to use a GPU, and what to do if something is missing. So the
-# answer to the question: with three queues, two slots, and events between them. This makes a run up to twice as fast,
-# but helps little if tasks are very short or very long.
+# answer to the question: with three queues, two slots, and events between them. This makes a run up to twice as fast
+# (up to three times, if copying back is slow, too), but helps little if tasks are very short or very long.
 
 # %% [markdown]
 # ## Exercise 1
