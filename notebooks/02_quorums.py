@@ -86,7 +86,7 @@ assert len(differences) == 7
 # They do, each of the six in exactly one way. A set with all differences is a *difference cover* of $Z_W$. Its
 # *translates*, the set moved by 0 to W − 1 places, are a *cyclic quorum set*. (Bian and Somani's paper *CQS-Attention*
 # brought quorums to attention. It is "the paper" in these notebooks, and calls the cover an interest set.) A cover in
-# which each difference occurs once is *perfect*: it reaches the lower bound.
+# which each difference other than 0 occurs once is *perfect*: it reaches the lower bound.
 #
 # The word quorum comes from distributed computing, where any two quorums of voters share a member. Here, any two
 # quorums share a group. This, too, follows from the differences.
@@ -160,8 +160,8 @@ assert cqs.difference_cover(64).size == 9
 # further".
 #
 # Perfect covers are rare, and beautiful. In a *projective plane*, any two points lie on exactly one line, and any two
-# lines meet in exactly one point. Read "group" for point and "quorum" for line. The smallest plane, Fano's, has 7
-# points and 7 lines of 3 points: it is our example.
+# lines meet in exactly one point. There are several lines, each of at least three points. Read "group" for point and
+# "quorum" for line. The smallest plane, Fano's, has 7 points and 7 lines of 3 points: it is our example.
 
 # %%
 fano = CyclicQuorumSet(7, singer(2).base)
