@@ -165,7 +165,7 @@ assert max(balanced) <= max(fixed)
 # It can only choose among workers that hold both groups. With a perfect cover there is only one such worker for each
 # pair, so only diagonal tiles can move. Perfect covers need the least memory, but leave the least choice. If some load
 # is still more than 5 % above the mean, the Scheduler cuts some tiles by their keys, and divides them among their
-# holders. (A maximal flow tells how.) So do all workers still have the same amount of work? With a window of up to a
+# holders. (A maximum flow tells how.) So do all workers still have the same amount of work? With a window of up to a
 # tenth of the sequence, nearly; with a wider one, or with documents, it depends on W:
 
 # %%

@@ -349,7 +349,7 @@ assert 4 < quorums.traffic.moved / tiles.traffic.moved < 10
 assert tiles.seconds() < quorums.seconds() < 1.02 * tiles.seconds()
 
 # %% [markdown]
-# Quorums move five times as many bytes, but take only about one hundredth more time. Why? With a million tokens there
+# Quorums move five times as many bytes, but take less than two percent more time. Why? With a million tokens there
 # is so much to compute for each byte that the disk is fast enough, if reading and computing overlap. Traffic costs time
 # only where it is the bottleneck: with a slow link, a small budget, or a fast device.
 #
