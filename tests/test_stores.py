@@ -245,6 +245,17 @@ def test_a_directory_is_guarded_behind_another_store(kind: str, tmp_path: Path) 
         pickle.loads(sent).read(None, 0, 9)
 
 
+def test_a_path_of_fsspec_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("fsspec")
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path))
+    group = stored(tmp_path / "x")
+    k = zarr.open_array(zarr.storage.FsspecStore(indirect("fsspec", tmp_path).fs, path="~/x"), path="k")
+    np.testing.assert_allclose(cqs.attention(Q, k, V), EXACT, atol=1e-5)
+    with pytest.raises(OptionError, match="`out` must not be an input: `k`"):
+        cqs.attention(Q, k, V, out=group["k"])
+
+
 def test_a_process_that_does_not_see_a_store_does_not_read_fill_values(tmp_path: Path) -> None:
     stored(tmp_path / "inner")
     k = zarr.open_array(Renaming(zarr.storage.LocalStore(tmp_path)), path="k", mode="r+")

@@ -5,6 +5,7 @@ Zarr reads a missing chunk as the fill value. So a process that does not see a s
 
 import os
 from copy import deepcopy
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -41,7 +42,9 @@ def is_zarr_path(path: str | os.PathLike[str]) -> bool:
 def directory_of(array: Any) -> Path | None:
     """Return the local directory of a Zarr array, or None if it is stored elsewhere."""
     store = _unwrapped(array.store)
-    root = store.path if "file" in _protocols(store) else getattr(store, "root", None)
+    root = getattr(store, "root", None)
+    if "file" in _protocols(store):  # whose path may be relative, or begin with ~ or file://
+        root = import_module("fsspec.core").strip_protocol(store.path)
     return Path(root) / array.path if isinstance(root, (str, Path)) else None
 
 
