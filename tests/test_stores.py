@@ -256,8 +256,9 @@ def test_a_path_of_fsspec_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: py
         cqs.attention(Q, k, V, out=group["k"])
 
 
-def test_a_process_that_does_not_see_a_store_does_not_read_fill_values(tmp_path: Path) -> None:
-    stored(tmp_path / "inner")
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_process_that_does_not_see_a_store_does_not_read_fill_values(version: int, tmp_path: Path) -> None:
+    stored(tmp_path / "inner", zarr_format=version)
     k = zarr.open_array(Renaming(zarr.storage.LocalStore(tmp_path)), path="k", mode="r+")
     sent = pickle.dumps(cqs.sources.open_input("k", k))
     np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 9), K[:, :9])

@@ -48,10 +48,19 @@ def directory_of(array: Any) -> Path | None:
     return Path(root) / array.path if isinstance(root, (str, Path)) else None
 
 
+def open_again(array: Any) -> Any:
+    """Open an array by the metadata that its store has now. Raise a `FileNotFoundError` if it has none."""
+    from zarr import AsyncArray
+    from zarr.core.sync import sync
+
+    # `Array.open` only looks for version 3
+    return type(array)(sync(AsyncArray.open(array.store_path, zarr_format=array.metadata.zarr_format)))
+
+
 def read_again(array: Any) -> Any:
     """Open an array again, because its group may have been opened with older metadata; the same one if that fails."""
     try:
-        return type(array).open(array.store_path)
+        return open_again(array)
     except Exception:  # some stores cannot open it, and the array itself will be read anyway
         return array
 
