@@ -267,6 +267,16 @@ def test_a_process_that_does_not_see_a_store_does_not_read_fill_values(version: 
         pickle.loads(sent).read(None, 0, 9)
 
 
+def test_a_process_says_why_a_store_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def expired(*arguments: Any, **options: Any) -> None:
+        raise PermissionError("the token has expired")
+
+    sent = pickle.dumps(cqs.sources.open_input("k", stored(zarr.storage.MemoryStore())["k"]))
+    monkeypatch.setattr(zarr.storage.MemoryStore, "get", expired)
+    with pytest.raises(SourceError, match="`k` cannot be read: the token has expired; run again"):
+        pickle.loads(sent).read(None, 0, 9)
+
+
 @pytest.mark.parametrize("name", ["k", "out"])
 def test_chunks_of_several_shapes_are_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def irregular(array: zarr.Array) -> None:  # as in the versions of Zarr that have such arrays

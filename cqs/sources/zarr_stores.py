@@ -12,7 +12,7 @@ from typing import Any
 
 from cqs.errors import BackendError, SourceError
 
-__all__ = ["directory_of", "import_zarr", "is_zarr_path", "read_again", "to_send"]
+__all__ = ["directory_of", "import_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
 
 
 def import_zarr() -> ModuleType:

@@ -21,7 +21,7 @@ from cqs.sources.files import Stamp, changed_error
 from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
-from cqs.sources.zarr_stores import directory_of, import_zarr, read_again, to_send
+from cqs.sources.zarr_stores import directory_of, import_zarr, open_again, read_again, to_send
 from cqs.types import HeadIndex
 
 __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of"]
@@ -173,8 +173,7 @@ class ZarrInput(OnDisk):
         try:
             node = zarr.open(Path(os.path.abspath(text)), mode="r")  # may be sent to another process
         except Exception as error:  # damaged JSON, unknown codecs, denied access
-            reason = str(error).partition("\n")[0] or type(error).__name__
-            raise SourceError(f"{text} is not a complete Zarr array ({reason}); write it again") from None
+            raise SourceError(f"{text} is not a complete Zarr array ({_reason(error)}); write it again") from None
         if not isinstance(node, zarr.Array):
             members = ", ".join(sorted(node.array_keys())) or "none"
             raise SourceError(f"{text} is a Zarr group, with the arrays {members}; give one, as in {text}/q")
@@ -217,9 +216,8 @@ class ZarrInput(OnDisk):
                 raise
             except Exception as error:  # codecs and stores raise errors of any type
                 region = ", ".join(f"{axis.start}:{axis.stop}" for axis in in_array)
-                reason = str(error).partition("\n")[0] or type(error).__name__
                 remedy = "run again" if directory_of(self.array) is None else "write it again"
-                raise SourceError(f"`{self.name}` cannot be read at [{region}]: {reason}; {remedy}") from error
+                raise SourceError(f"`{self.name}` cannot be read at [{region}]: {_reason(error)}; {remedy}") from error
             self._check_files(in_array)
         return rows.reshape(shape_read(bounds, lead))
 
@@ -250,9 +248,16 @@ class ZarrInput(OnDisk):
         return type(self), (array, self.name, self.layout, before, self._has_metadata, unchecked)
 
     def _check_store(self) -> None:
-        if self._unchecked and read_again(self.array) is self.array:
+        if not self._unchecked:
+            return
+        try:
+            open_again(self.array)
+        except FileNotFoundError:
             reason = f"{self.array.store_path} has no array that {platform.node()} can open"
-            raise SourceError(f"`{self.name}` cannot be read: {reason}; store it where all workers can read it")
+            remedy = "store it where all workers can read it"
+            raise SourceError(f"`{self.name}` cannot be read: {reason}; {remedy}") from None
+        except Exception as error:  # stores raise errors of any type
+            raise SourceError(f"`{self.name}` cannot be read: {_reason(error)}; run again") from error
         self._unchecked.clear()
 
     def _since(self) -> None:
@@ -288,6 +293,10 @@ class _Before(NamedTuple):
 
     newest_ns: int
     directory: Stamp | None
+
+
+def _reason(error: Exception) -> str:
+    return str(error).partition("\n")[0] or type(error).__name__
 
 
 def _is_replaced(then: Stamp, now: Stamp) -> bool:
