@@ -58,7 +58,7 @@ def _packed(x: Any) -> Any:
     places = x.places if isinstance(x, _Needed) else None
     numbers = unexpanded(x.view(np.ndarray))
     if places is None and numbers.shape == x.shape:
-        return numbers
+        return x if type(x) is np.ndarray else numbers  # a copy of a view would be apart from other uses of `x`
     places = [(slice(None),) * x.ndim] if places is None else places
     places = [tuple(at if n > 1 else slice(None) for at, n in zip(p, numbers.shape, strict=True)) for p in places]
     return _Packed([(place, numbers[place]) for place in places], x.dtype, numbers.shape, x.shape)

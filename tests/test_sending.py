@@ -4,6 +4,7 @@ import pickle
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import closing
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -107,6 +108,13 @@ KEYS = np.random.default_rng(0).random((1, N)) < 0.8
 def test_masks_and_biases_are_not_expanded(options: dict[str, Any]) -> None:
     x = inputs()
     assert max(sent_by(cqs.attention, *x, workers=31, **options)) <= x.nbytes * 6 / 31 + 2 * OF_OBJECTS
+
+
+@pytest.mark.parametrize("copied", [deepcopy, lambda x: pickle.loads(pickle.dumps(x))], ids=["deepcopy", "pickle"])
+def test_a_copy_of_a_model_shares_its_table_with_its_bias(copied: Callable[[Any], Any]) -> None:
+    table = np.zeros(9)
+    table, bias = copied((table, Relative(table)))
+    assert bias.table is table
 
 
 PAIRS = np.random.default_rng(0).random((2, 4, N, N)) < 0.9
