@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, time
 from typing import Any
 
 import numpy as np
@@ -154,6 +154,22 @@ def test_events_of_another_machine_have_the_times_of_this_one(monkeypatch: pytes
         cqs.attention(x, x, x, workers=3, kernel="numpy", engine=executor, on_event=recorder)
     starts = [event.start for event in recorder if isinstance(event, TaskStarted)]
     assert starts == pytest.approx([start] * 3, abs=600)
+
+
+def test_events_of_this_machine_do_not_depend_on_the_time_of_day(monkeypatch: pytest.MonkeyPatch) -> None:
+    class AfterSleep(ThreadPoolExecutor):  # during which `perf_counter` stands still
+        def submit(self, fn, /, *args) -> Future:
+            with monkeypatch.context() as there:
+                there.setattr("os.getpid", lambda: 0)
+                there.setattr("cqs.engines.engine.limit_torch", lambda threads: None)
+                there.setattr("cqs.engines.engine.time", lambda: time() + 86_400)
+                future: Future = Future()
+                future.set_result(fn(*args))
+            return future
+
+    x, recorder, start = np.ones((1, 60, 8), np.float32), Recorder(), perf_counter()
+    cqs.attention(x, x, x, workers=3, kernel="numpy", engine=AfterSleep(1), on_event=recorder)
+    assert all(start <= event.start <= perf_counter() for event in recorder)
 
 
 def test_retries_are_counted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

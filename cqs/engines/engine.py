@@ -205,14 +205,15 @@ class _LocalEvent(threading.Event):
 
 
 class _Process(NamedTuple):
-    """The name of a process, and the time of day at which its `perf_counter` was 0."""
+    """A process of a machine, and the time of day at which its `perf_counter` was 0."""
 
-    name: str
+    machine: str
+    pid: int
     zero: float
 
 
 def _this_process() -> _Process:
-    return _Process(f"{platform.node()} {os.getpid()}", time() - perf_counter())
+    return _Process(platform.node(), os.getpid(), time() - perf_counter())
 
 
 def _run_on_own_threads(
@@ -223,17 +224,17 @@ def _run_on_own_threads(
     After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
     """
     here = _this_process()
-    if here.name != caller.name:
+    is_caller = (here.machine, here.pid) == (caller.machine, caller.pid)
+    if not is_caller:
         limit_torch(threads)
     with stopped_by(stop):
         result = worker.run(task, threads)
-    if here.name == caller.name or not result.events:
+    if is_caller or not result.events:
         return result
-    # each process has a "MainThread", and the counter of each machine begins when that is started
-    shift = here.zero - caller.zero
-    events = (
-        replace(x, lane=f"{here.name}: {x.lane}", start=x.start + shift, stop=x.stop + shift) for x in result.events
-    )
+    name = f"{here.machine} {here.pid}"  # since each process has a "MainThread"
+    # processes of one machine share its counter, whereas the time of day may jump, as after sleep
+    shift = 0.0 if here.machine == caller.machine else here.zero - caller.zero
+    events = (replace(x, lane=f"{name}: {x.lane}", start=x.start + shift, stop=x.stop + shift) for x in result.events)
     return replace(result, events=tuple(events))
 
 
