@@ -1,6 +1,7 @@
 """Attention that JAX can trace, differentiate and vectorise. This library computes it in main memory."""
 
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple, Never
@@ -119,6 +120,7 @@ def attention(
     with _outside_of_tracing():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
         fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
+    _refuse_waiting(rule, (q, k, v))
     # copy NumPy arrays, so that later changes do not affect the traced function; `jax.numpy.array` may keep a view
     arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(x)) for name, x in arrays.items()}
     try:
@@ -179,13 +181,32 @@ def _with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
     return rule
 
 
-def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
-    """Return a sample of the answers of each `Predicate` in what `_without_arrays` made of a mask."""
+def _predicates(rule: Any) -> list[Predicate]:
+    """Return each `Predicate` in what `_without_arrays` made of a mask."""
     if isinstance(rule, Predicate):
-        sizes = problem.n_heads, problem.n_queries, problem.n_keys
-        return (sample_of(rule.bind(problem.batch, *sizes), (*problem.batch, sizes[0]), *sizes[1:]),)
+        return [rule]
     parts = rule.parts if isinstance(rule, _Combined) else operands_of(rule)
-    return tuple(sample for part in parts for sample in _samples(part, problem))
+    return [predicate for part in parts for predicate in _predicates(part)]
+
+
+def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
+    """Return a sample of the answers of each of the `_predicates`."""
+    H, T, S = problem.n_heads, problem.n_queries, problem.n_keys
+    return tuple(sample_of(x.bind(problem.batch, H, T, S), (*problem.batch, H), T, S) for x in _predicates(rule))
+
+
+def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
+    """Refuse a `Predicate` that computes on a mesh, if the arrays are on one: it would wait for its own callback."""
+    import jax
+
+    if not hasattr(jax, "set_mesh") or all(jax.typeof(x).sharding.mesh.size <= 1 for x in arrays):
+        return
+    for predicate in _predicates(rule):
+        with ThreadPoolExecutor(1) as thread:  # which has no current mesh, like that of a callback
+            call = thread.submit(predicate.function, 0, 0, np.zeros((1, 1), int), np.zeros(1, int))
+        if call.exception() is None and is_of_jax(seen := call.result()) and len(seen.devices()) > 1:
+            got, remedy = "one that uses an array on a mesh", "convert its tables by `np.asarray`"
+            raise OptionError.of("mask", "be a function that computes on one device", got, remedy)
 
 
 def _varying_alike(arrays: Any) -> Any:

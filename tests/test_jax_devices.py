@@ -43,6 +43,10 @@ spread = jax.device_put(q, jax.NamedSharding(mesh, P("x")))
 with jax.set_mesh(mesh):  # on which JAX makes all new arrays
     banded = jax.shard_map(lambda x: cqs.jax.attention(x, x, x, mask=near), in_specs=P("x"), out_specs=P("x"))
     np.testing.assert_allclose(jax.jit(banded)(spread), expected, atol=1e-5)
+    documents = jnp.arange(64) // 10
+    same = cqs.masks.Predicate(lambda b, h, i, j: documents[i] == documents[j])
+    with np.testing.assert_raises_regex(cqs.errors.OptionError, "`mask` must be a function that computes on one"):
+        jax.jit(lambda x: cqs.jax.attention(x, x, x, mask=same))(spread)
 print("equal")
 """
 
