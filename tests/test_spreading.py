@@ -64,6 +64,12 @@ def test_a_job_has_tasks_for_all_workers_and_runs_them_at_once(tmp_path: Path) -
     assert np.array_equal(cqs.attention(x, x, x, job=tmp_path / "job"), out)
 
 
+@pytest.mark.parametrize("in_flight", [1, 2])
+def test_a_job_has_many_tasks_however_few_are_in_flight(in_flight: int, tmp_path: Path) -> None:
+    engine = ExecutorEngine(of(1), in_flight=in_flight)
+    assert len(cqs.plan(*[(32, 20_000, 64)] * 3, engine=engine, job=tmp_path / "job")) >= 31
+
+
 @pytest.mark.parametrize("n", [4, 6, 12, 24])
 @pytest.mark.parametrize(
     "options",

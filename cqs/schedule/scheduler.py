@@ -213,7 +213,8 @@ class Scheduler:
         several results for each row, one for each group of a quorum, and on one machine all keys are available anyway.
         """
         setting = self.setting
-        runs_here = (setting.is_one_by_one or setting.shares_tasks) and not setting.devices and not setting.is_for_gpu
+        is_elsewhere = setting.executor_workers or setting.devices or setting.is_for_gpu
+        runs_here = (setting.is_one_by_one or setting.shares_tasks) and not is_elsewhere
         return setting.keeps_results and runs_here and self.workers is None and "tiles" in strategies
 
     def _default_workers(self, problem: AttentionProblem) -> int:
