@@ -293,10 +293,18 @@ def test_more_workers_than_tokens_leave_some_tasks_empty() -> None:
     assert any(task == Task(task.index, ()) for task in plan.tasks())
 
 
-@pytest.mark.parametrize("tokens", [40, 2000])
-def test_traffic_that_is_called_counted_is_exact(tokens: int) -> None:
-    plan = cqs.plan(*[(1, tokens, 4)] * 3, workers=600, strategy="tree")
+@pytest.mark.parametrize(("strategy", "tokens"), [("tree", 40), ("tree", 2000), ("ring", 40)])
+def test_traffic_that_is_called_counted_is_exact(tokens: int, strategy: str) -> None:
+    plan = cqs.plan(*[(1, tokens, 4)] * 3, workers=600, strategy=strategy)
     assert plan.is_counted == (plan.traffic.read == sum(read.n_bytes for read in plan.reads()))
+
+
+@pytest.mark.parametrize(("n_queries", "n_keys"), [(50, 100), (1, 2000)])
+def test_workers_of_a_tree_that_have_no_keys_read_no_queries(n_queries: int, n_keys: int) -> None:
+    plan = cqs.plan((1, n_queries, 4), *[(1, n_keys, 4)] * 2, workers=600, strategy="tree")
+    assert plan.is_counted
+    assert plan.traffic.read == sum(read.n_bytes for read in plan.reads())
+    assert plan.traffic.results == sum(map(plan.partial_bytes, plan.tasks()))
 
 
 def test_tiles_with_more_pairs_than_int64_counts_are_planned() -> None:

@@ -147,7 +147,8 @@ class Plan(Projection):
     def is_counted(self) -> bool:
         """Whether `traffic` is exact. For more than 500 workers it is an estimate if there is a mask, or few tokens."""
         p = self.problem
-        return self.workers <= _MOST_COUNTED or (p.mask.hides_nothing and self.workers <= min(p.n_queries, p.n_keys))
+        least = 1 if self.strategy == "tree" else self.workers  # tokens
+        return self.workers <= _MOST_COUNTED or (p.mask.hides_nothing and least <= min(p.n_queries, p.n_keys))
 
     def seconds(self, rates: Rates | None = None) -> float:
         """Predict the run time on a machine with these rates, by default those of a typical machine."""

@@ -140,7 +140,8 @@ def estimated_reads(
         sampled = range(R) if most >= R else [i * R // most for i in range(most)]
         tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
         n_keys = sum(_reached(masks, rows, S) for rows in tokens) * R // len(sampled)
-    n_busy = min(R + n_keys * W // (R * S), W) if S else W  # tasks that reach any key; the others read nothing
+    n_tasks = min(W, R * S)  # that have keys
+    n_busy = min(R + n_keys * n_tasks // (R * S), n_tasks) if S else W  # that reach any key; the others read nothing
     parts = n_busy if grain.keys is None else -(-n_keys // grain.keys) + n_busy // 2  # those at the ends are smaller
     calls = parts * _cuts(max(heights), grain.rows)
     return TaskReads(n_queries * n_busy // W, n_keys, 0, calls, n_busy + 2 * parts)
