@@ -96,7 +96,7 @@ def test_plans_are_not_kept_for_a_mask_of_a_users_class() -> None:
             return np.full((len(queries), 1), self.n)
 
     x, first = np.random.default_rng(0).standard_normal((1, 70, 4)), First()
-    for first.n in (10, 50):
+    for first.n in (50, 10, 50):  # the plan for 50 lacks tiles that are seen with 10
         out = cqs.attention(x, x, x, mask=~first, workers=7)
         np.testing.assert_allclose(out, cqs.attention(x, x[:, first.n :], x[:, first.n :]), atol=1e-12)
 

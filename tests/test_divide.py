@@ -242,6 +242,19 @@ def test_nothing_that_was_computed_is_computed_again(way: str, tmp_path: Path, f
     assert kernel.n_pairs == 400 * 400 * (len(plan) // plan.workers)
 
 
+@pytest.mark.parametrize("keys", [None, 16], ids=["held", "streamed"])
+def test_the_parts_of_a_task_have_its_heads_and_their_masks(keys: int | None) -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = rng.standard_normal((3, 3, 2, 40, 4), dtype=np.float32)
+    mask = rng.random((3, 2, 40, 40)) < 0.5
+    plan = cqs.plan(q, k, v, mask=mask, workers=3, strategy="tiles", kernel="numpy")
+    plan = replace(plan, grain=replace(plan.grain, kv_heads=1, entries=2, keys=keys))
+    worker = Worker(plan.problem, ArraySource(q, k, v), Failing(lambda _, shape: max(shape) > 12), grain=plan.grain)
+    tiler = cqs.Tiler(plan, np.empty_like(v))
+    cqs.engines.LocalEngine(1).run(plan, worker, tiler.add)
+    assert_exact(tiler.result().out, q, k, v, mask=mask)
+
+
 def test_it_is_logged(tmp_path: Path, failing: Any, caplog: pytest.LogCaptureFixture) -> None:
     failing(lambda number, shape: number == 2)
     with caplog.at_level(logging.WARNING, "cqs"):

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pytest
 from budgets import masks
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 import cqs
 from cqs.events import TileDone
 from cqs.kernels import KERNELS
-from cqs.masks import Mask, SlidingWindow
+from cqs.masks import Mask, Ranges, SlidingWindow
 from cqs.schedule import Grain, Setting
 from cqs.testing import assert_exact
 
@@ -43,6 +44,14 @@ def test_rows_far_from_a_window_are_left_out_of_calls() -> None:
     cqs.Worker(plan.problem, cqs.ArraySource(Q, K, V), attend, grain=plan.grain).run(plan.task(0))
     assert len(heights) == 6
     assert set(heights) <= {256, 512, 768}  # up to 260 rows see each part
+
+
+@pytest.mark.parametrize("row", [0, 255, 256, 511, 512, 1279, 1280, T - 1])
+def test_the_only_row_that_sees_keys_is_not_left_out(row: int) -> None:
+    mask = Ranges(0, np.where(np.arange(T) == row, 20, 0))
+    plan = streamed(mask, rows=T, keys=10, kernel="numpy")
+    (partial,) = cqs.Worker.of(plan, cqs.ArraySource(Q, K, V)).run(plan.task(0)).partials
+    assert_exact(partial.out, Q, K, V, mask=mask)
 
 
 def test_a_small_budget_is_not_all_spent_on_blocks_of_scores() -> None:
