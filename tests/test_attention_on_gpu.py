@@ -140,6 +140,12 @@ def test_a_row_that_a_bias_hides_has_its_weights(cupy: ModuleType, low: float, m
         np.testing.assert_allclose(found.get(), expected, atol=1e-5)
 
 
+def test_a_hidden_row_has_its_weights_if_a_function_returns_float64(cupy: ModuleType) -> None:
+    x, bias = cupy.ones((1, 40, 8), np.float32), cupy.asarray(np.full((1, 1), -1e9, np.float32))
+    found = cqs.attention_map(x, x, bias=bias, score_mod=lambda score, b, h, i, j: score - 0.1 * (i - j))
+    np.testing.assert_allclose(found.get().sum(-1), 1, atol=1e-5)
+
+
 def test_a_function_that_mixes_numpy_and_cupy_is_told_so(cupy: ModuleType) -> None:
     q, k, v = inputs("float32", 64)
     table = np.linspace(-2, 2, 64, dtype=np.float32)

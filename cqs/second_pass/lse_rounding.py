@@ -112,7 +112,9 @@ def _shifted(score_mod: Callable[..., Array] | None, shift: Array) -> Callable[.
     of_entries = shift.reshape(-1, *shift.shape[-2:])
 
     def shifted(scores: Array, b: int, h: int, q_idx: Array, k_idx: Array) -> Array:
-        return (scores if score_mod is None else score_mod(scores, b, h, q_idx, k_idx)) - of_entries[b, h][q_idx]
+        if score_mod is not None:  # a wider result is rounded first, as it is for the weights
+            scores = score_mod(scores, b, h, q_idx, k_idx).astype(scores.dtype, copy=False)
+        return scores - of_entries[b, h][q_idx]
 
     return shifted
 
