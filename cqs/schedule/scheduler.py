@@ -173,8 +173,6 @@ class Scheduler:
             works.
         """
         setting = _for_tasks(self.setting, cut.workers, cut.grain)
-        if cut.grain.row_groups == cut.workers and self._completes_rows((cut.strategy,)):  # as `_usual_plan` does
-            setting = replace(setting, in_flight=1)
         if self.memory is None:
             return Plan(problem, cut.strategy, cut.workers, cut.base, cut.grain, setting)
         memory = parse_bytes("memory", self.memory)
