@@ -90,6 +90,15 @@ def test_results_take_one_output_by_default(job: Path) -> None:
     assert out.tobytes() == cqs.attention(*qkv, job=job.with_name("whole.job")).tobytes()
 
 
+@pytest.mark.parametrize("kernel", ["numpy", "auto"])
+def test_a_job_runs_as_it_was_planned_before_it_began(job: Path, kernel: str) -> None:
+    x = np.ones((1, 2000, 4), np.float32)
+    options: dict[str, Any] = {"job": job, "engine": LocalEngine(4), "kernel": kernel}
+    before = cqs.plan(x, x, x, **options)
+    cqs.work(x, x, x, **options, tasks=[0])
+    assert cqs.plan(x, x, x, **options) == before
+
+
 def test_results_that_are_kept_anywhere_are_merged_in_order(qkv: Arrays, job: Path) -> None:
     cqs.work(*qkv, workers=13, job=job, tasks=[1, 2, 5, 11, 12])
     order: list[int] = []

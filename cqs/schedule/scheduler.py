@@ -157,8 +157,8 @@ class Scheduler:
             workers = self.workers or self._default_workers(problem)
             grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
         if self._completes_rows(strategies):
-            setting = replace(setting, in_flight=1)
-            return _plan(problem, "tiles", workers, of_complete_rows(workers, setting), setting)
+            grain = of_complete_rows(workers, setting)
+            return _plan(problem, "tiles", workers, grain, _for_tasks(setting, workers, grain))
         if self.strategy == "auto" and strategies[0] == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
         return _plan(problem, strategies[0], workers, grain, _for_tasks(setting, workers, grain))
