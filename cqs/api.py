@@ -197,11 +197,11 @@ def attention(
 
     Notes
     -----
-    *Cost.* 2 T S (D + E) floating-point operations per head, half of that if causal. Besides the output, each thread
-    holds the results of two tasks, about T E / sqrt(W) numbers per head each, and at most 16 MiB of temporary blocks,
-    or more if `softcap`, `bias` or `score_mod` change the scores. Output in float16 or bfloat16 needs a float32
-    accumulator. `cqs.plan` predicts the total. With `memory`, the total stays within that limit, or the call is
-    refused.
+    *Cost.* 2 T S (D + E) floating-point operations per head, half of that if causal. Besides the output, there are up
+    to two results for each task that runs, of about T E / sqrt(W) numbers per head. Small tasks run one per thread,
+    large ones fewer at a time. Each thread holds at most 16 MiB of temporary blocks, or more if `softcap`, `bias` or
+    `score_mod` change the scores. Output in float16 or bfloat16 needs a float32 accumulator. `cqs.plan` predicts the
+    total. With `memory`, the total stays within that limit, or the call is refused.
 
     *Numerics.* Scores and sums are float32, or float64 for float64 inputs. NaN and infinity in the inputs propagate as
     in the formula: a NaN in a query affects its own row, a NaN in a key affects every row that sees the key, and a

@@ -186,6 +186,11 @@ class AttentionProblem:
         return 2 * n_pairs * (self.width + self.value_width) * n_heads
 
     @property
+    def flops_without_mask(self) -> int:
+        """The floating-point operations of both matrix products if all pairs were visible."""
+        return 2 * self.n_batch_heads * self.n_queries * self.n_keys * (self.width + self.value_width)
+
+    @property
     def most_flops(self) -> int:
         """`flops` of the visible pairs, as far as they are known without evaluating the mask pair by pair."""
         outlined = replace(self, mask=outline_of(self.mask))

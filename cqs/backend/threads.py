@@ -152,6 +152,10 @@ class Threads:
                 pass
             raise
 
+    def reserve(self, n_threads: int) -> None:
+        """Allow for so many threads in all, if several calls of `share` run at the same time."""
+        self._pool(n_threads)
+
     def shutdown(self) -> None:
         """Shut down all pools."""
         for pool in self._pools:

@@ -7,7 +7,7 @@ from cqs.backward.bias import BiasShape
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
-from cqs.schedule.settings import block_steps
+from cqs.schedule.settings import block_steps, largest_block
 from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
@@ -74,8 +74,20 @@ class BackwardCandidate(PassCandidate):
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
         flops *= 2.5 * (1 if self._is_compiled else SLOWDOWNS[self.grain.block_bytes])
-        moved = 3 * self.n_groups * sum(map(prod, self.problem.input_shapes.values())) * 4
-        return self._seconds_of_run(flops, moved, 2 * self.problem.value_width)  # the output and its gradient
+        p, sizes = self.problem, self.sizes
+        moved = 3 * self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize * 4
+        return self._seconds_of_run(flops, moved, 2 * p.value_width)  # the output and its gradient
+
+    @property
+    def call_parts(self) -> int:
+        """Number of key heads of a task, or of their shares, that are computed independently; see `per_head`."""
+        n_entries, kv_heads = largest_block(self.problem, self.grain)
+        if self.bias is not None:  # heads that share a bias are one part
+            *batch, H = self.bias.lead
+            return max(min(n_entries, prod(batch)) * min(kv_heads, H), 1)
+        n_heads = max(kv_heads if self._is_by_entry and not self.heads_differ else n_entries * kv_heads, 1)
+        has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
+        return max(n_heads * -(-BACKWARD_SHARES // n_heads) if has_shares else n_heads, n_entries)
 
     @property
     def remedy(self) -> str:
@@ -95,7 +107,7 @@ class BackwardCandidate(PassCandidate):
         """
         p, setting, n_kv = self.problem, self.setting, call.batch * call.kv_heads
         threads = max(setting.threads, setting.in_flight)
-        is_by_entry = call.batch > 1 and (setting.changes_scores or not p.mask.is_shared)
+        is_by_entry = call.batch > 1 and self._is_by_entry
         of_call = 1 if self.heads_differ or self.bias is not None else call.kv_heads if is_by_entry else n_kv
         is_uneven = self.grain.kv_heads is not None and any(n % step for n, step in block_steps(p, self.grain))
         numbers = of_queries * min(threads, call.batch) // call.batch if is_by_entry else 0
@@ -124,6 +136,11 @@ class BackwardCandidate(PassCandidate):
             return array + mask
         tables = self.grain.block_bytes + 2 * call.n_keys * call.is_evaluated
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
+
+    @property
+    def _is_by_entry(self) -> bool:
+        """Whether each batch entry may need a kernel call of its own."""
+        return self.setting.changes_scores or not self.problem.mask.is_shared
 
     @property
     def _is_compiled(self) -> bool:

@@ -133,7 +133,8 @@ def attention_backward(
         Gradient of the loss with respect to `lse`, if the loss depends on it, for example because partial results are
         merged. By default 0.
     workers : int, optional
-        W, as for `cqs.attention`. It may differ from the forward pass.
+        W, as for `cqs.attention`. It may differ from the forward pass. Threads share the key heads of a task, so the
+        default is larger if there are many more threads than key heads.
     memory : int or str, optional
         Maximum number of bytes to hold beyond the caller's arrays, as in "2 GiB". It covers gradients, results of
         tasks, data read from files, and blocks of scores. Workers, heads per task, block size and threads are chosen to
@@ -176,8 +177,8 @@ def attention_backward(
     Notes
     -----
     *Cost.* 2 T S (3 D + 2 E) operations per head, half if causal. Gradients are accumulated in float32, or in float64
-    for float64 inputs. In addition, each thread holds the results of two tasks, of about ((T + S) D + S E) / sqrt(W)
-    numbers per head, and some blocks of scores, unless `memory` sets a limit. The gradient of a bias takes as many
+    for float64 inputs. In addition, each task that runs has two results of about ((T + S) D + S E) / sqrt(W) numbers
+    per head, and each thread some blocks of scores, unless `memory` sets a limit. The gradient of a bias takes as many
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed

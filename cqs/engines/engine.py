@@ -23,6 +23,7 @@ from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
 from cqs.machine import available_cpus
 from cqs.schedule import Plan, Setting, Task
+from cqs.schedule.teams import stages
 from cqs.types import Array
 from cqs.worker import TaskResult, Worker
 
@@ -67,38 +68,41 @@ class LocalEngine:
         object.__setattr__(self, "threads", whole_number("threads", self.threads, 1, "leave it out for one a CPU"))
 
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
-        """Run tasks and pass on their results in the plan's order, holding at most two results per thread.
+        """Run tasks and pass on their results in the plan's order, holding at most two for each task that runs.
 
         If the plan runs one task at a time, each task uses all threads, and the next inputs are read meanwhile.
-        Otherwise, the largest number of tasks that divides evenly among the threads runs with one thread per task, and
-        each remaining task uses all threads. A result that is next in order is passed on by the thread that computed
-        it, so no thread has to wake another.
+        Otherwise the threads form equal teams, one for each task in flight, and larger ones for the last tasks.
         """
-        tasks = range(len(plan)) if tasks is None else tasks
-        if plan.setting.is_one_by_one:
+        tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
+        if setting.is_one_by_one:
             self._one_by_one(plan, worker, accept, tasks)
             return
-        n_alone = len(tasks) - len(tasks) % self.threads if self.threads > 1 else 0
-        turns = Turns(accept, tasks, most_ahead=self.threads)
-        stop = threading.Event()
+        in_flight = max(setting.in_flight, setting.in_flight * self.threads // setting.threads)  # more than planned for
+        with compute_threads() as of_kernels:
+            for n_tasks, at_once in stages(len(tasks), self.threads, in_flight, setting.most_sharing):
+                if 1 < at_once <= self.threads // 2:
+                    of_kernels.reserve(self.threads)
+                self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once)
+                tasks = tasks[n_tasks:]
+
+    def _in_teams(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int) -> None:
+        """Run several tasks at a time. The thread that computes the next result passes it on, and wakes no other."""
+        turns, stop = Turns(accept, tasks, most_ahead=n_teams), threading.Event()
 
         def work(i: int, _: object) -> None:
             try:
                 with stopped_by(stop):
-                    turns.add(worker.run(plan.task(i)))
+                    turns.add(worker.run(plan.task(i), self.threads // n_teams))
             except BaseException:
                 turns.close()
                 raise
 
-        with compute_threads():
-            with own_threads() as threads:  # not those of kernels, as a source may call `attention`
-                try:
-                    threads.share(tasks[:n_alone], work, self.threads)
-                finally:
-                    stop.set()
-                    turns.close()
-            for i in tasks[n_alone:]:
-                accept(worker.run(plan.task(i), self.threads))
+        with own_threads() as threads:  # not those of kernels, as a source may call `attention`
+            try:
+                threads.share(tasks, work, n_teams)
+            finally:
+                stop.set()
+                turns.close()
 
     def _one_by_one(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int]) -> None:
         """Run one task after the other, each on all threads. Inputs that must be read into memory are read ahead."""

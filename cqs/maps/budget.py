@@ -9,6 +9,7 @@ from cqs.maps.kernel import BINS_AT_ONCE, most_together
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
+from cqs.schedule.settings import largest_block
 from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
@@ -92,6 +93,12 @@ class MapCandidate(PassCandidate):
         read = self.is_staged * (sizes.query_rows + sizes.key_tokens) * p.width * p.itemsize
         moved = self.workers * p.n_batch_heads * (read + 3 * self._most_sums(sizes.query_rows, sizes.key_tokens) * 8)
         return self._seconds_of_run(2 * flops * SLOWDOWNS[self.grain.block_bytes], moved)
+
+    @property
+    def call_parts(self) -> int:
+        """Number of heads of a task."""
+        p = self.problem
+        return max(prod(largest_block(p, self.grain)) * p.n_heads // p.n_kv_heads, 1)
 
     @property
     def remedy(self) -> str:

@@ -147,7 +147,8 @@ class Run:
     def _computing(self, rates: Rates) -> float:
         setting, calls = self.setting, self.reads.calls * self.blocks
         seconds = self.flops / rates.flops
-        if not setting.is_one_by_one and self._n_tasks:  # each task has one CPU, and some have none in the last round
+        is_apart = not (setting.is_one_by_one or setting.shares_tasks)
+        if is_apart and self._n_tasks:  # each task has one CPU, and some have none in the last round
             seconds *= -(-self._n_tasks // setting.n_cpus) * setting.n_cpus / self._n_tasks
         is_alone = setting.has_own_threads and setting.is_one_by_one and self.flops <= SHARED_FLOPS * calls
         call_seconds = _LONE_CALL_SECONDS if setting.has_own_threads and setting.is_one_by_one else _CALL_SECONDS

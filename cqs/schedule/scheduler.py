@@ -9,13 +9,15 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
-from cqs.schedule.budget import Candidate, best_within, of_complete_rows, settings_within, too_small
+from cqs.schedule.budget import Candidate, best_within, cover_size, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
 from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
+from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
+from cqs.schedule.teams import tasks_in_flight, with_enough_blocks
 from cqs.units import format_bytes, format_bytes_up, parse_bytes
 
 __all__ = ["STRATEGIES", "Scheduler", "default_workers"]
@@ -58,11 +60,16 @@ def _workers_of_few_queries(problem: AttentionProblem, n_cpus: int) -> int:
     return max(min(effort(kv_heads, rows, problem.n_keys, width) // _TASK_FLOPS, n_cpus), 1)
 
 
+def _workers_of_few_parts(problem: AttentionProblem, setting: Setting) -> int:
+    """Return the number of tasks that all threads need if only a few can share each, as in gradients of few heads."""
+    parts = setting.call_parts or setting.threads
+    n_teams = min(setting.threads // parts, problem.n_queries // _LEAST_GROUP)
+    return max(min(n_teams, problem.most_flops // (_TASK_FLOPS * parts)), 1) if n_teams > 1 else 1
+
+
 def _is_long(problem: AttentionProblem) -> bool:
     """Whether a problem takes a few CPUs a minute or more. The mask is only counted if it can change the answer."""
-    width = problem.width + problem.value_width
-    most_flops = 2 * problem.n_batch_heads * problem.n_queries * problem.n_keys * width
-    return most_flops > _LONG_FLOPS and problem.most_flops > _LONG_FLOPS
+    return problem.flops_without_mask > _LONG_FLOPS and problem.most_flops > _LONG_FLOPS
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +82,8 @@ class Scheduler:
         Number of tasks, W. May exceed the number of tokens, as empty groups cost nothing. The default depends on how
         the tasks run:
 
-        - 1 if the threads of this machine share each task, or up to one per CPU if there are too few queries to share;
+        - 1 if the threads of this machine share each task, or up to one per CPU if there are too few queries to share,
+          or too few heads in the backward pass;
         - `default_workers(T)` if each task runs on one CPU of this machine;
         - for an executor, the smallest that keeps its workers busy. With the strategy "auto", batch entries and heads
           are split first, so there may be more than W tasks;
@@ -147,7 +155,10 @@ class Scheduler:
         candidate = self._candidate_within(problem, strategies, memory)
         if candidate is None:
             raise too_small(problem, strategies, workers, replace(self.setting, memory=memory), usual_plan)
-        return _plan(problem, candidate.strategy, candidate.workers, candidate.grain, candidate.setting)
+        strategy, workers, grain, setting = candidate.strategy, candidate.workers, candidate.grain, candidate.setting
+        finer = with_enough_blocks(problem, _sizes(problem, strategy, workers, grain, setting), grain, setting)
+        fits = replace(candidate, grain=finer).projected_bytes <= memory
+        return _plan(problem, strategy, workers, finer if fits else grain, setting)
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
         """Return the plan that is made without a budget."""
@@ -156,12 +167,14 @@ class Scheduler:
         else:
             workers = self.workers or self._default_workers(problem)
             grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
+        strategy = strategies[0]
         if self._completes_rows(strategies):
-            grain = of_complete_rows(workers, setting)
-            return _plan(problem, "tiles", workers, grain, _for_tasks(setting, workers, grain))
-        if self.strategy == "auto" and strategies[0] == "tiles" and are_rows_better(problem, workers, setting):
+            strategy, grain = "tiles", of_complete_rows(workers, setting)
+        elif self.strategy == "auto" and strategy == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
-        return _plan(problem, strategies[0], workers, grain, _for_tasks(setting, workers, grain))
+        if self.workers is None and workers > 1:  # the bits of other plans must not depend on the machine
+            grain = with_enough_blocks(problem, _sizes(problem, strategy, workers, grain, setting), grain, setting)
+        return _plan(problem, strategy, workers, grain, _for_tasks(problem, strategy, workers, grain, setting))
 
     def plan_cut(self, problem: AttentionProblem, cut: Cut) -> Plan:
         """Return the plan for a problem that is already cut, with as many threads as the budget allows.
@@ -172,7 +185,7 @@ class Scheduler:
             If the plan does not fit in `memory` with any number of threads. The message names the smallest budget that
             works.
         """
-        setting = _for_tasks(self.setting, cut.workers, cut.grain)
+        setting = _for_tasks(problem, cut.strategy, cut.workers, cut.grain, self.setting)
         if self.memory is None:
             return Plan(problem, cut.strategy, cut.workers, cut.base, cut.grain, setting)
         memory = parse_bytes("memory", self.memory)
@@ -222,16 +235,16 @@ class Scheduler:
         if setting.executor_workers:
             return self._spread(problem, [Grain()]).workers
         n_cpus = setting.threads if setting.shares_tasks else available_cpus()
+        n_many = _MANY_TASKS if setting.is_one_by_one else max(n_cpus, _MANY_TASKS)
         if setting.keeps_results:  # an interruption loses only the tasks that are running
-            return default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
+            return default_workers(problem.n_queries, n_many)
         if setting.threads == setting.in_flight == 1:  # for example, if the arrays are on a GPU
             return 1
         if not setting.shares_tasks:
             return max(default_workers(problem.n_queries, n_cpus), _workers_of_few_queries(problem, n_cpus))
         if _is_long(problem):  # many tasks use less memory at a time, and show progress
-            n_workers = default_workers(problem.n_queries, max(n_cpus, _MANY_TASKS))
-            return max(n_workers, _workers_of_few_queries(problem, n_cpus))
-        return _workers_of_few_queries(problem, n_cpus)
+            return max(default_workers(problem.n_queries, n_many), _workers_of_few_queries(problem, n_cpus))
+        return max(_workers_of_few_parts(problem, setting), _workers_of_few_queries(problem, n_cpus))
 
     def _spread(self, problem: AttentionProblem, grains: list[Grain]) -> Spread:
         """Return the cut for the workers of an executor."""
@@ -257,10 +270,21 @@ class Scheduler:
         return ("cqs", "tiles") if self.workers is None else ("cqs",)
 
 
-def _for_tasks(setting: Setting, workers: int, grain: Grain) -> Setting:
-    """Return the setting for a cut: with W = 1 a task gets all threads, unless an executor shares blocks of heads."""
-    is_alone = workers == 1 and not (setting.executor_workers and grain.kv_heads is not None)
-    return replace(setting, in_flight=1) if is_alone else setting
+def _for_tasks(problem: AttentionProblem, strategy: str, workers: int, grain: Grain, setting: Setting) -> Setting:
+    """Return the setting for a cut, with as many tasks in flight as its threads need.
+
+    With W = 1 a task gets all threads, unless an executor shares blocks of heads.
+    """
+    if workers == 1 and not (setting.executor_workers and grain.kv_heads is not None):
+        return replace(setting, in_flight=1)
+    if setting.executor_workers or setting.is_one_by_one or setting.in_flight != setting.threads:
+        return setting
+    sizes = _sizes(problem, strategy, workers, grain, setting)
+    return replace(setting, in_flight=tasks_in_flight(problem, workers, sizes, grain, setting))
+
+
+def _sizes(problem: AttentionProblem, strategy: str, workers: int, grain: Grain, setting: Setting) -> TaskSizes:
+    return bounded_sizes(problem, strategy, workers, cover_size(workers) if strategy == "cqs" else 0, grain, setting)
 
 
 def _plan(problem: AttentionProblem, strategy: str, workers: int, grain: Grain, setting: Setting) -> Plan:

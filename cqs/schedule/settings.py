@@ -78,7 +78,9 @@ class Setting:
     threads : int
         Number of compute threads.
     in_flight : int
-        Number of tasks that run at the same time. If 1, each task uses all threads.
+        Number of tasks that run at the same time. Each has an equal share of the threads.
+    call_parts : int
+        Number of parts of a kernel call that threads can share, such as its heads. 0 if they share its blocks of rows.
     executor_workers : int
         Number of tasks that an executor computes at the same time; 0 without an executor.
     is_staged : bool
@@ -122,6 +124,7 @@ class Setting:
     kernel: str = "numpy"
     threads: int = field(default_factory=available_cpus)
     in_flight: int = field(default_factory=available_cpus)
+    call_parts: int = 0
     executor_workers: int = 0
     is_staged: bool = False
     has_strided_keys: bool = False
@@ -156,10 +159,8 @@ class Setting:
             value, kind = getattr(setting, name), type(getattr(example, name))
             if type(value) is not kind and not (value is None and name in ("output_dtype", "memory")):
                 raise TypeError(f"`{name}` is {value!r}")
-        if min(setting.threads, setting.in_flight, setting.executor_workers + 1) < 1 or setting.output_dtype not in (
-            None,
-            *DTYPES,
-        ):
+        least = min(setting.threads, setting.in_flight, setting.call_parts + 1, setting.executor_workers + 1)
+        if least < 1 or setting.output_dtype not in (None, *DTYPES):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
         are_sizes = all(type(n) is int and n > 0 for chunk in setting.chunks for n in chunk)
         if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
@@ -195,6 +196,11 @@ class Setting:
     def has_own_threads(self) -> bool:
         """Whether the kernel computes NumPy arrays on its own thread pool."""
         return self.kernel in ("numba", "numpy")
+
+    @property
+    def most_sharing(self) -> int:
+        """Most threads that can share a kernel call; 0 if that depends on its rows."""
+        return self.call_parts or (0 if self.has_own_threads else 1)
 
     @property
     def computing_kernel(self) -> str:

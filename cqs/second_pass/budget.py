@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import islice, product
 from operator import itemgetter
 from typing import TypeVar
 
@@ -27,6 +27,7 @@ from cqs.schedule.memory import objects_bytes
 from cqs.schedule.plan_cache import cached_plan
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
+from cqs.schedule.teams import stages
 from cqs.schedule.traffic import estimated_reads
 from cqs.sources import Input, InputSource, cached_bytes
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
@@ -36,7 +37,7 @@ __all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within", "pla
 SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
-_FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s, bytes/s and s/task of a thread
+_FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s of a thread; bytes/s and s/task, one at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +78,16 @@ class PassCandidate(ABC):
     def remedy(self) -> str:
         """What to do if this candidate needs the least memory, and still too much."""
 
+    @property
+    @abstractmethod
+    def call_parts(self) -> int:
+        """Number of parts of a kernel call that threads can share, at least 1."""
+
     def plan(self) -> Plan:
         """Return the plan."""
         base = CyclicQuorumSet(self.workers).base if self.strategy == "cqs" else None
-        return Plan(self.problem, self.strategy, self.workers, base, self.grain, self.setting)
+        setting = replace(self.setting, call_parts=self.call_parts)
+        return Plan(self.problem, self.strategy, self.workers, base, self.grain, setting)
 
     @property
     def n_tasks(self) -> int:
@@ -105,11 +112,19 @@ class PassCandidate(ABC):
         n_bytes += max(setting.threads, setting.in_flight) * thread
         return n_bytes + _BASE_BYTES + objects_bytes(setting, in_flight, sizes)
 
+    @property
+    def _n_rounds(self) -> float:
+        """The time of the run, in units of the time that a task takes on one thread."""
+        setting, parts = self.setting, self.call_parts
+        if setting.executor_workers:
+            return -(-self.n_tasks // min(setting.in_flight, setting.executor_workers))
+        in_turn = stages(self.n_tasks, setting.threads, setting.in_flight, parts)
+        return sum(n // at_once * -(-parts // (setting.threads // at_once)) for n, at_once in in_turn) / parts
+
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
         """Return the time for some operations and bytes. A query on disk may come with `more_width` other numbers."""
         p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
-        at_once = min(setting.in_flight if setting.in_flight > 1 else setting.threads, n_tasks * 4)
-        seconds = flops / (_FLOPS * at_once) + n_tasks * _TASK_SECONDS / at_once + moved / _BYTES
+        seconds = flops / n_tasks / _FLOPS * self._n_rounds + n_tasks * _TASK_SECONDS + moved / _BYTES
         if not setting.chunks:
             return seconds
         reads = estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
@@ -150,9 +165,17 @@ def fastest_within(
         for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
             yield make(problem, strategy, W, grain, setting, is_staged)
 
+    def worth_a_try(candidates: Iterator[C]) -> Iterator[C]:
+        """Yield the one with the fewest workers that fits, and the first that also has a task for each in flight."""
+        fitting = (c for c in candidates if c.projected_bytes() <= memory)
+        for first in islice(fitting, 1):
+            yield first
+            if first.n_tasks < first.setting.in_flight:
+                enough = islice((c for c in candidates if c.n_tasks >= c.setting.in_flight), 1)
+                yield from (c for c in enough if c.projected_bytes() <= memory)
+
     ways = list(_ways(problem, scheduler, inputs))
-    firsts = (next((c for c in family(*way) if c.projected_bytes() <= memory), None) for way in ways)
-    fitting = [candidate for candidate in firsts if candidate is not None]  # each with the fewest workers that fit
+    fitting = [candidate for way in ways for candidate in worth_a_try(family(*way))]
     if fitting:
         flops = problem.most_flops
         return min(fitting, key=lambda candidate: candidate.seconds(flops))
@@ -165,7 +188,8 @@ def plan_without_budget(
     make: Callable[..., PassCandidate], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> Plan:
     """Return the plan of attention itself. Raise a `BudgetError` if it reads more from disk than the machine holds."""
-    plan = cached_plan(scheduler, problem)
+    parts = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged=False).call_parts
+    plan = cached_plan(replace(scheduler, setting=replace(scheduler.setting, call_parts=parts)), problem)
     if not plan.setting.executor_workers and (inputs["q"].is_staged or inputs["k"].is_staged):
         usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
         check_memory(problem, usual.projected_bytes)
@@ -206,7 +230,7 @@ def _ways(
         memory=parse_bytes("memory", scheduler.memory),  # by which engines know that they must not run more tasks
     )  # fmt: skip
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
+    in_teams = [replace(setting, in_flight=setting.threads >> i) for i in range(setting.threads.bit_length() - 1)]
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
-        settings = [setting, *fewer] if setting.threads > 1 else fewer
-        yield from product([strategy], settings, head_choices(problem, setting), SLOWDOWNS)
+        yield from product([strategy], [*in_teams, *fewer], head_choices(problem, setting), SLOWDOWNS)
