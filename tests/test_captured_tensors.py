@@ -322,10 +322,19 @@ def test_a_hidden_value_that_is_no_number_does_not_reach_captured_tensors() -> N
     torch.testing.assert_close(found, wanted)
 
 
-@pytest.mark.parametrize("draw", [torch.nn.Dropout(1e-6), lambda w: w * (torch.rand_like(w) > 1e-6)])
+@pytest.mark.parametrize(
+    "draw",
+    [
+        torch.nn.Dropout(1e-6),
+        lambda w: torch.dropout(w, 1e-6, True),
+        lambda w: w * (torch.rand_like(w) > 1e-6),
+        lambda w: torch.distributions.Normal(w, 1e-9).rsample(),
+        lambda w: torch.nn.functional.gumbel_softmax(w.cumsum(0) * 30, hard=True),
+    ],
+)
 def test_random_numbers_are_refused_even_if_they_seldom_show(draw: Callable[[Any], Any]) -> None:
     x, w = torch.randn(2, 12, 4), torch.ones(2, requires_grad=True)
-    with pytest.raises(OptionError, match=r"same answers in both passes, got a function that calls `(dropout|rand_)"):
+    with pytest.raises(OptionError, match=r"same answers in both passes, got .* `(dropout|rand_like|normal_|gumbel)"):
         attention(x, x, x, score_mod=lambda score, b, h, i, j: score * draw(w)[h])
 
 

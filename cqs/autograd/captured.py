@@ -1,5 +1,6 @@
 """Tensors that a `score_mod` captures, and that require gradients. Imported on first use, since it needs PyTorch."""
 
+import re
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -26,7 +27,10 @@ from cqs.types import Array
 __all__ = ["CapturingMod", "Uses", "prepared"]
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
-_RANDOM = ("rand", "rand_like", "randn", "randn_like", "randint", "randint_like", "bernoulli", "bernoulli_")
+_RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.distributions`
+    r"(rand(n|int)?(_like)?|randperm|random|bernoulli|binomial|cauchy|exponential|geometric|(log_)?normal|multinomial"
+    r"|poisson|uniform|gumbel_softmax|_standard_gamma|_sample_dirichlet)_?"
+)
 
 
 class CapturingMod(Capturing):
@@ -155,11 +159,12 @@ def _noticed(
     return noticing
 
 
-def _is_random(name: str, options: dict[str, Any]) -> bool:
+def _is_random(name: str, args: tuple[Any, ...], options: dict[str, Any]) -> bool:
     """Whether an operation is a usual one that draws from PyTorch's generator. Its results need not show that."""
     if "dropout" in name:
-        return bool(options.get("training") and options.get("p"))
-    return name in _RANDOM and options.get("generator") is None
+        given = dict(zip(("p", "train"), args[1:], strict=False)) | options
+        return bool(given.get("p") and given.get("training", given.get("train")))
+    return _RANDOM.fullmatch(name) is not None and options.get("generator") is None
 
 
 class _Noticing(TorchFunctionMode):
@@ -182,7 +187,7 @@ class _Noticing(TorchFunctionMode):
         """Run an operation of PyTorch."""
         inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
         new, name = tensors_in(result), getattr(func, "__name__", "")
-        if _is_random(name, kwargs or {}):
+        if _is_random(name, args, kwargs or {}):
             self.random = name
         used = {id(x): x for x in inputs if id(x) not in self.made}
         self.used |= used
