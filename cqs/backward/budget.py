@@ -96,7 +96,7 @@ class BackwardCandidate(PassCandidate):
         if self.gradient_bytes:
             remedy += f": the gradients themselves take {format_bytes(self.gradient_bytes)}"
         if self.setting.output == "new":
-            remedy += "; `cqs.attention_backward` does not count arrays given as `into`"
+            remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
         return remedy
 
     def _of_kernel_calls(self, call: CallShape, of_keys: int, of_queries: int) -> int:

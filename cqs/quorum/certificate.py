@@ -89,7 +89,8 @@ class Certificate:
         from html import escape
 
         items = "".join(f"<li>{escape(s.claim)}{f'<br>${s.latex}$' if s.latex else ''}</li>" for s in self._steps())
-        return f"<b>{len(self.base)} elements cover Z<sub>{self.modulus}</sub></b><ol>{items}</ol>"
+        claim = f"<b>Claim: {len(self.base)} elements cover Z<sub>{self.modulus}</sub></b>"
+        return f"{claim} (<code>verify()</code> checks these steps)<ol>{items}</ol>"
 
     def to_json(self) -> str:
         """Return the certificate as JSON."""
