@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
+import cqs.backward.heads
 from cqs.backend.threads import Threads, compute_threads
 from cqs.engines import LocalEngine
 from cqs.problem import AttentionProblem
@@ -157,6 +158,20 @@ def test_gradients_have_as_many_parts_as_planned(
     monkeypatch.setattr(Threads, "share", counting)
     cqs.attention_backward(q, q, k, k, q, q[..., 0] * 20, workers=1, engine=LocalEngine(16), **options)
     assert max(counts) == planned
+
+
+def test_gradients_of_batch_entries_with_masks_of_their_own_are_computed_side_by_side(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    together, differentiate = threading.Barrier(6, timeout=SECONDS), cqs.backward.heads.differentiate
+
+    def meeting(*args: Any, **options: Any) -> Any:
+        together.wait()
+        return differentiate(*args, **options)
+
+    monkeypatch.setattr(cqs.backward.heads, "differentiate", meeting)
+    x, options = ones(3, 2, 20), {"workers": 1, "kernel": "blockwise", "engine": LocalEngine(6)}
+    cqs.attention_backward(x, x, x, x, x, x[..., 0], mask=cqs.masks.KeyLengths([5, 9, 20]), **options)
 
 
 @pytest.mark.parametrize("memory", [None, "256 MiB"])

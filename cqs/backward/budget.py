@@ -85,9 +85,9 @@ class BackwardCandidate(PassCandidate):
         if self.bias is not None:  # heads that share a bias are one part
             *batch, H = self.bias.lead
             return max(min(n_entries, prod(batch)) * min(kv_heads, H), 1)
-        n_heads = max(kv_heads if self._is_by_entry and not self.heads_differ else n_entries * kv_heads, 1)
+        n_calls, n_heads = (n_entries, kv_heads) if self._is_by_entry else (1, n_entries * kv_heads)
         has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
-        return max(n_heads * -(-BACKWARD_SHARES // n_heads) if has_shares else n_heads, n_entries)
+        return max(n_calls * n_heads * (-(-BACKWARD_SHARES // max(n_heads, 1)) if has_shares else 1), 1)
 
     @property
     def remedy(self) -> str:

@@ -17,6 +17,7 @@ from cqs.kernels import KeyChunk, Region
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import head_in_problem
+from cqs.schedule.teams import stages
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
@@ -140,19 +141,18 @@ def _differentiate_entries(
     heads: HeadBlock | None,
     threads: int,
 ) -> Array:
-    """Call `kernel` once for each batch entry: with one thread each, and the last few with all threads."""
+    """Call `kernel` once for each batch entry: with one thread each, and the last few with teams of threads."""
     dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
 
-    def add(b: tuple[int, ...], threads: int = 1) -> None:
+    def add(b: tuple[int, ...], _: Workspace, threads: int) -> None:
         of_keys = ([KeyChunk(c.k[(*b, ...)], c.v[(*b, ...)]) for c in some] for some in (chunks, gradients))
         of_entry = region.at(head_in_problem(heads, b))  # not kept, since it caches what the mask hides
         dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=of_entry, threads=threads)
 
     entries, captured = list(np.ndindex(*rows.q.shape[:-3])), _captured(region)
-    n_alone = len(entries) - len(entries) % threads if threads > 1 else 0
-    _share(entries[:n_alone], lambda b, _: add(b), threads, captured)
-    for b in entries[n_alone:]:
-        add(b, threads)
-        if captured is not None:
-            captured.gather()
+    with compute_threads() as shared:
+        shared.reserve(threads)
+        for n, at_once in stages(len(entries), threads, in_flight=threads):
+            _share(entries[:n], partial(add, threads=threads // at_once), at_once, captured)
+            entries = entries[n:]
     return dq

@@ -79,9 +79,8 @@ class LocalEngine:
             return
         in_flight = max(setting.in_flight, setting.in_flight * self.threads // setting.threads)  # more than planned for
         with compute_threads() as of_kernels:
+            of_kernels.reserve(self.threads)
             for n_tasks, at_once in stages(len(tasks), self.threads, in_flight, setting.most_sharing):
-                if 1 < at_once <= self.threads // 2:
-                    of_kernels.reserve(self.threads)
                 self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once)
                 tasks = tasks[n_tasks:]
 
