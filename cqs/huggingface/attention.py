@@ -23,6 +23,8 @@ __all__ = ["register"]
 
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
+# Layers that count as causal by mistake. Their own attention hides nothing from them if they get no mask.
+_NOT_CAUSAL = ("BridgeTowerSelfAttention", "MllamaTextCrossAttention")
 
 
 def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any) -> None:
@@ -105,7 +107,7 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)
         if mask is None and (getattr(module, "is_causal", True) if is_causal is None else is_causal):
-            mask = Causal() if T > 1 else None
+            mask = Causal() if T > 1 and type(module).__name__ not in _NOT_CAUSAL else None
         mask, bias = _mask_and_bias(mask, position_bias)
         if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
             mask = _both(mask, selection_of(extras["indices"], S).cpu())

@@ -1,0 +1,37 @@
+"""Models of transformers that get images or speech give the same outputs with cqs as with their own attention."""
+
+from typing import Any
+
+import pytest
+
+import cqs
+
+torch = pytest.importorskip("torch")
+transformers = pytest.importorskip("transformers", minversion="5.4")
+
+from test_architectures import KINDS, UNGROUPED, distance, inputs_of, model_of, output  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
+
+
+def small_model(kind: str, **sizes: Any) -> Any:
+    if kind not in KINDS:
+        pytest.skip(f"this version of transformers has no {kind}")
+    cqs.huggingface.register()
+    torch.manual_seed(0)
+    return model_of(kind, UNGROUPED | sizes)
+
+
+def assert_same(model: Any, given: dict[str, Any], implementation: str = "eager") -> None:
+    assert distance(output(model, given, "cqs"), output(model, given, implementation), given) < 1e-4
+
+
+def test_patches_of_bridgetower_see_each_other() -> None:
+    model = small_model("bridgetower", hidden_size=64, num_hidden_layers=2)
+    assert_same(model, inputs_of(model) | {"pixel_values": torch.randn(2, 3, 32, 32)})
+
+
+def test_text_of_mllama_sees_the_whole_image_if_there_is_no_mask() -> None:
+    model = small_model("mllama", cross_attention_layers=[1], intermediate_layers_indices=[0], num_global_layers=1)
+    torch.nn.init.ones_(model.language_model.layers[1].cross_attn_attn_gate)
+    assert_same(model, inputs_of(model) | {"cross_attention_states": torch.randn(2, 30, 32)})
