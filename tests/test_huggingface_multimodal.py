@@ -35,3 +35,11 @@ def test_text_of_mllama_sees_the_whole_image_if_there_is_no_mask() -> None:
     model = small_model("mllama", cross_attention_layers=[1], intermediate_layers_indices=[0], num_global_layers=1)
     torch.nn.init.ones_(model.language_model.layers[1].cross_attn_attn_gate)
     assert_same(model, inputs_of(model) | {"cross_attention_states": torch.randn(2, 30, 32)})
+
+
+@pytest.mark.parametrize("n_frames", [40, 200], ids=["one chunk", "three chunks"])
+def test_a_model_that_reads_its_mask_as_booleans_gets_booleans(n_frames: int) -> None:
+    model = small_model("nemotron_asr_streaming_encoder", subsampling_conv_channels=4, default_num_lookahead_tokens=8)
+    is_speech = torch.arange(n_frames) < torch.tensor([[n_frames], [n_frames - 16]])
+    given = {"input_features": torch.randn(2, n_frames, 16), "attention_mask": is_speech}
+    assert_same(model, given, "sdpa")  # "eager" sees just the keys that it should not

@@ -19,6 +19,7 @@ _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
 _MOST_ENTRIES = 8  # that count for the size of a mask; many short texts take less time with an array
 _UNSKIPPED = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
+_OF_BOOLEANS = ("nemotron_asr_streaming_encoder",)  # models that take the 0 of a visible key for False
 
 
 def mask_of(
@@ -34,10 +35,12 @@ def mask_of(
     Its attribute holds the actual mask: a rule if one is found, otherwise the boolean tensor that PyTorch would get.
     The arguments are those that `transformers` passes to `sdpa_mask`.
     """
-    if is_traced_by_torch() or is_transformed_by_torch():  # which need operations on tensors
+    needs_booleans = getattr(arguments.get("config"), "model_type", None) in _OF_BOOLEANS
+    if needs_booleans or is_traced_by_torch() or is_transformed_by_torch():  # which need operations on tensors
         sizes = {"q_length": q_length, "kv_length": kv_length, "q_offset": q_offset, "kv_offset": kv_offset}
-        numbers: Array = import_module("transformers.masking_utils").eager_mask(**arguments | _UNSKIPPED | sizes)
-        return numbers
+        make = getattr(import_module("transformers.masking_utils"), "sdpa_mask" if needs_booleans else "eager_mask")
+        mask: Array = make(**arguments | _UNSKIPPED | sizes)
+        return mask
     if arguments.get("attention_mask") is not None:  # the caller may change it before checkpoints run a layer again
         arguments["attention_mask"] = arguments["attention_mask"].clone()
     queries = range(int(q_offset), int(q_offset) + q_length)
