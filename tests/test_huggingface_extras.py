@@ -125,7 +125,11 @@ def test_a_model_may_pass_its_tokens_to_attention() -> None:
 
 @pytest.mark.parametrize(
     ("kind", "name", "x"),
-    [("llava_onevision1_5", "mm_token_type_ids", [[0, 0, 0, 0]]), ("llava_onevision", "logits_to_keep", [1, 3])],
+    [
+        ("llava_onevision1_5", "mm_token_type_ids", [[0, 0, 0, 0]]),
+        ("llava_onevision", "logits_to_keep", [1, 3]),
+        ("cohere2_vision", "image_sizes", [[32, 32]]),
+    ],
 )
 def test_a_model_of_images_may_pass_its_arguments_to_attention(kind: str, name: str, x: list[Any]) -> None:
     if kind not in KINDS:

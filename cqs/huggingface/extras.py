@@ -14,14 +14,14 @@ __all__ = ["check_extras", "checked_names", "selection_of", "with_sinks"]
 _HARMLESS = (
     "position_ids", "cache_position", "cu_seq_lens_q", "cu_seq_lens_k", "num_items_in_batch", "labels",
     "token_type_ids", "special_tokens_mask", "offset_mapping", "length", "overflow_to_sample_mapping", "seq_idx",
-    "shift_labels", "assistant_masks", "input_ids", "mm_token_type_ids", "logits_to_keep",
+    "shift_labels", "assistant_masks", "input_ids", "mm_token_type_ids", "logits_to_keep", "image_sizes",
 )  # fmt: skip
 
 
 def checked_names(ignore: Any) -> frozenset[str]:
     """Return the names of tensors that the caller wants to be ignored."""
     if isinstance(ignore, str) or not isinstance(ignore, Collection) or not all(isinstance(x, str) for x in ignore):
-        raise OptionError.of("ignore", "be a list of names", repr(ignore), "as in `ignore=['image_sizes']`")
+        raise OptionError.of("ignore", "be a list of names", repr(ignore), "as in `ignore=['num_crops']`")
     return frozenset(ignore)
 
 
