@@ -112,7 +112,7 @@ def test_outputs_are_those_of_the_models_own_attention(kind: str, monkeypatch: p
         pytest.skip("has attention of its own, or none")
     if distance(found, expected, given) > 1e-3:
         if distance(output(model, given, "sdpa"), expected, given) > 1e-3:
-            pytest.skip("its own implementations differ, too: it takes the best of many candidates")
+            pytest.skip("its own implementations differ, too: it takes the best of many candidates, or one is wrong")
         pytest.fail(f"outputs differ by {distance(found, expected, given):.2g} of the largest")
 
 
@@ -120,4 +120,4 @@ def distance(found: Any, expected: Any, given: dict[str, Any]) -> float:
     """Return the largest difference relative to the largest expected number. Outputs of padding do not count."""
     if "attention_mask" in given and expected.shape[:2] == (2, 21):
         found, expected = (x[given["attention_mask"].bool()] for x in (found, expected))
-    return float((found - expected).abs().max() / expected.abs().max())
+    return float(((found - expected).abs().max() / expected.abs().max()).nan_to_num(math.inf))  # NaN exceeds no bound
