@@ -10,7 +10,7 @@ from cqs.kernels import Region
 from cqs.kernels.numba.masks import without_hidden_keys
 from cqs.kernels.numba.modules import compiled
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.scratch import MOST_NUMBA_KEYS, PANEL, TILE_KEYS
 from cqs.testing import assert_exact, assert_exact_gradients
 
 N = 700
@@ -44,6 +44,14 @@ def test_what_is_hidden_may_be_anything() -> None:
     expected = cqs.attention(q, k[:, KNOWN], v[:, KNOWN])
     k[:, ~KNOWN], v[:, ~KNOWN] = np.nan, np.inf
     np.testing.assert_allclose(cqs.attention(q, k, v, mask=KNOWN[None]), expected, atol=1e-14)
+
+
+def test_a_hidden_tile_hides_no_tile_of_the_keys_that_are_copied_next() -> None:
+    rng, n_keys = np.random.default_rng(0), MOST_NUMBA_KEYS + 2 * TILE_KEYS
+    q, k, v, dout = (rng.standard_normal((1, n, 8)) for n in (9, n_keys, n_keys, 9))
+    mask = np.arange(n_keys)[None] // TILE_KEYS != 1
+    out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True)
+    assert_exact_gradients(cqs.attention_backward(dout, q, k, v, out, lse, mask=mask), dout, q, k, v, mask=mask)
 
 
 def test_the_rest_of_the_mask_has_simple_tables() -> None:
