@@ -157,6 +157,17 @@ def test_a_function_must_not_call_a_module_that_is_sharded_alone(mesh: Any, name
     layer.table(torch.arange(3))  # which others may still call
 
 
+@pytest.mark.filterwarnings("ignore:.*(FSDP|FullyShardedDataParallel)")  # about a group of one process
+@pytest.mark.parametrize("name", ["score_mod", "mask"])
+def test_a_function_must_not_call_a_module_in_a_sharding_wrapper_of_its_own(mesh: Any, name: str) -> None:
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    layer = Distances(name)
+    layer.table = FullyShardedDataParallel(layer.table, device_id=torch.device("cpu"))
+    with pytest.raises(OptionError, match=rf"`{name}` must not call .* its own `FullyShardedDataParallel`"):
+        FullyShardedDataParallel(layer, device_id=torch.device("cpu"))(torch.randn(2, 9, 4))
+
+
 def test_a_function_may_call_a_part_of_a_sharded_layer(mesh: Any) -> None:
     from torch.distributed.fsdp import fully_shard
 

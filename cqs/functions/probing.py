@@ -26,6 +26,7 @@ Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
 _ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others: scattered ones, and suspects
 _MOST_TRIED = 64
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
+_SHARDED = "FSDPModule", "FullyShardedDataParallel"  # names of classes, whose places depend on the version of PyTorch
 
 
 def needed_calling(
@@ -66,7 +67,7 @@ def _no_warnings() -> Iterator[None]:
 
 @contextmanager
 def refusing_sharded(name: str) -> Iterator[None]:
-    """Raise an `OptionError` if a function that this thread tries calls a module with a `fully_shard` of its own.
+    """Raise an `OptionError` if a function that this thread tries calls a module that is sharded on its own.
 
     Each call of such a module gathers its parameters from all processes, and frees them. But processes make different
     numbers of calls, and threads would read freed memory. A hook for all modules runs before any of that happens.
@@ -81,8 +82,8 @@ def refusing_sharded(name: str) -> Iterator[None]:
     def refuse(module: object, _: object) -> None:
         if torch.compiler.is_compiling() or get_ident() != thread:
             return
-        if any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__):  # whose place depends on the version
-            rule = "not call a module with a `fully_shard` of its own"
+        if any(kind.__name__ in _SHARDED for kind in type(module).__mro__):
+            rule = "not call a module with a `fully_shard` of its own, or in its own `FullyShardedDataParallel`"
             remedy = "shard only the layer that contains it, or call it before and index its result"
             errors.append(OptionError.of(name, rule, type(module).__name__, remedy))
             raise errors[-1]
