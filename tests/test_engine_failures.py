@@ -117,6 +117,17 @@ def test_a_function_that_cannot_be_pickled_is_refused(option: str, processes: Pr
         cqs.attention(x, x, x, workers=3, engine=processes, **options)
 
 
+def test_a_function_that_dask_cannot_pickle_is_refused_with_the_reason() -> None:
+    class LikeDask(ThreadPoolExecutor):
+        def submit(self, *call: Any) -> Any:
+            reason = TypeError("cannot pickle '_thread.lock' object")
+            raise TypeError("Could not serialize object of type LLGExpr", "LLGExpr(dsk={...})") from reason
+
+    x = np.ones((2, 64, 8), np.float32)
+    with LikeDask(1) as pool, pytest.raises(OptionError, match=r"`engine` must be able to pickle .*'_thread.lock'"):
+        cqs.attention(x, x, x, workers=3, engine=pool)
+
+
 def test_no_task_of_a_thread_pool_runs_after_its_call_has_failed() -> None:
     """It would read arrays that the caller may change, and a job would save the result."""
     x, both, n_running, blocks = np.ones((1, 40_000, 8), np.float32), threading.Barrier(2), [0], []

@@ -183,7 +183,8 @@ class ExecutorEngine:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
                 run = partial(_run_on_own_threads, caller, stop, sent.for_task(task))
-                pending.append(self.executor.submit(run, task, self.threads))
+                with _pickling():  # Dask pickles here, other executors later
+                    pending.append(self.executor.submit(run, task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
                 while len(pending) >= most:
                     pass_on()
@@ -255,11 +256,14 @@ def _pickling() -> Iterator[None]:
     try:
         yield
     except (PicklingError, AttributeError, TypeError) as error:
-        if not re.match("can('t|not) (pickle|get local object)", str(error), re.IGNORECASE):
+        reason = error.__cause__ if "Could not serialize" in str(error) else None  # Dask's error only names its graph
+        if reason is None and not re.match("can('t|not) (pickle|get local object)", str(error), re.IGNORECASE):
             raise
+        reason = reason or error
         rule = "be able to pickle what its workers are to run"
         remedy = "define the functions of a `score_mod` or `Predicate` with `def`, at the top of a module"
-        raise OptionError.of("engine", rule, f"{type(error).__name__}: {error}", remedy) from error
+        remedy += " that the workers can import"
+        raise OptionError.of("engine", rule, f"{type(reason).__name__}: {reason}", remedy) from error
 
 
 def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
