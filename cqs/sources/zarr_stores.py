@@ -50,11 +50,7 @@ def directory_of(array: Any) -> Path | None:
 
 def open_again(array: Any) -> Any:
     """Open an array by the metadata that its store has now. Raise a `FileNotFoundError` if it has none."""
-    from zarr import AsyncArray
-    from zarr.core.sync import sync
-
-    # `Array.open` only looks for version 3
-    return type(array)(sync(AsyncArray.open(array.store_path, zarr_format=array.metadata.zarr_format)))
+    return import_zarr().open_array(array.store_path, mode="r", zarr_format=array.metadata.zarr_format)
 
 
 def read_again(array: Any) -> Any:
