@@ -111,7 +111,7 @@ def _multiples(array: Any) -> tuple[int, int]:
     return _ONE_CODEC if codecs else _PLAIN
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class ZarrInput(OnDisk):
     """A Zarr array as input. Slices are copied into memory in pieces that follow chunk boundaries.
 
@@ -132,9 +132,9 @@ class ZarrInput(OnDisk):
     array: Any
     name: str
     layout: Layout
-    _before: list["_Before"] = field(default_factory=list)
+    _before: "_Before | None" = None  # known after the first read or fingerprint, if it is in a local directory
     _has_metadata: bool = False  # whether the process that opened the array could read it from the store
-    _unchecked: list[bool] = field(default_factory=list)  # not empty until another process has done so, too
+    _is_unchecked: bool = False  # whether it was sent to a process that has yet to do so, too
 
     is_staged: bool = field(default=True, init=False)
 
@@ -242,13 +242,13 @@ class ZarrInput(OnDisk):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._since()  # changes count from the start of the run, not from the first read elsewhere
-        before = [x._replace(directory=None) for x in self._before]  # another machine may have a copy
-        unchecked = [True] if self._has_metadata and directory_of(self.array) is None else []
+        before = self._before and self._before._replace(directory=None)  # another machine may have a copy
+        is_unchecked = self._has_metadata and directory_of(self.array) is None
         array = to_send(self.array, self.name)
-        return type(self), (array, self.name, self.layout, before, self._has_metadata, unchecked)
+        return type(self), (array, self.name, self.layout, before, self._has_metadata, is_unchecked)
 
     def _check_store(self) -> None:
-        if not self._unchecked:
+        if not self._is_unchecked:
             return
         try:
             open_again(self.array)
@@ -258,18 +258,20 @@ class ZarrInput(OnDisk):
             raise SourceError(f"`{self.name}` cannot be read: {reason}; {remedy}") from None
         except Exception as error:  # stores raise errors of any type
             raise SourceError(f"`{self.name}` cannot be read: {_reason(error)}; run again") from error
-        self._unchecked.clear()
+        self._is_unchecked = False
 
     def _since(self) -> None:
         directory = directory_of(self.array)
-        if not self._before and directory is not None:
-            self._before.append(_Before(max(_mtimes(directory), default=0), _stamp(directory)))
+        if self._before is None and directory is not None:
+            found = _Before(max(_mtimes(directory), default=0), _stamp(directory))
+            self._before = self._before or found  # another thread may have begun to read meanwhile
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
         directory = directory_of(self.array)
         if directory is None:
             return
-        now, (newest, then) = _stamp(directory), self._before[0]
+        assert self._before is not None
+        now, (newest, then) = _stamp(directory), self._before
         if now is None:
             reason = f"there is no {directory} on {platform.node()}"
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
