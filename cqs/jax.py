@@ -303,19 +303,20 @@ def _new_differentiable(
     def forward(*primals: Any) -> tuple[tuple[Array, Array], tuple[Any, ...]]:
         q, k, v, arrays = jax.tree.map(lambda x: x.value, primals)
         out, lse = called(wide_output, (out_type, lse_type), q, k, v, arrays)
-        # names are dictionary keys here, which makes them part of the static structure that JAX knows when it traces
-        differentiated = {name: () for name in arrays if not name.startswith("mask") and primals[3][name].perturbed}
-        return (out.astype(q.dtype), lse), (q, k, v, out, lse, arrays, differentiated)
+        # lengths tell which arrays are differentiated; of the keys, JAX only remembers those of its latest trace
+        marks = {name: jax.numpy.zeros(int(x.perturbed)) for name, x in primals[3].items()}
+        return (out.astype(q.dtype), lse), (q, k, v, out, lse, arrays, marks)
 
     def backward(residuals: tuple[Any, ...], cotangents: tuple[Any, Any]) -> tuple[Any, ...]:
-        q, k, v, out, lse, arrays, differentiated = residuals
+        q, k, v, out, lse, arrays, marks = residuals
+        differentiated = tuple(name for name, mark in marks.items() if mark.size and not name.startswith("mask"))
         is_zero = [isinstance(x, jax.custom_derivatives.SymbolicZero) for x in cotangents]
         dout, dlse = (
             jax.numpy.zeros(x.shape, x.dtype) if zero else x for x, zero in zip(cotangents, is_zero, strict=True)
         )
         result_types = {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in (("q", q), ("k", k), ("v", v))}
         result_types |= {name: jax.ShapeDtypeStruct(arrays[name].shape, arrays[name].dtype) for name in differentiated}
-        gradients = called(gradients_of(tuple(differentiated)), result_types, dout, dlse, q, k, v, out, lse, arrays)
+        gradients = called(gradients_of(differentiated), result_types, dout, dlse, q, k, v, out, lse, arrays)
         return gradients["q"], gradients["k"], gradients["v"], {name: gradients.get(name) for name in arrays}
 
     differentiable: Callable[..., tuple[Array, Array]] = jax.custom_vjp(attend)

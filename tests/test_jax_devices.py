@@ -71,3 +71,19 @@ def test_slopes_may_be_an_array_from_outside_of_the_traced_function() -> None:
     x, slopes = jax.random.normal(jax.random.key(0), (2, 20, 4)), jax.numpy.array([0.5, 0.25])
     found = jax.jit(lambda x: cqs.jax.attention(x, x, x, bias=cqs.scores.ALiBi(slopes)))(x)
     assert (found == cqs.attention(x, x, x, bias=cqs.scores.ALiBi([0.5, 0.25]))).all()
+
+
+@pytest.mark.parametrize("name", ["bias", "sink_logits"])
+def test_a_traced_function_may_be_differentiated_for_other_arguments_in_between(name: str) -> None:
+    x = jax.random.normal(jax.random.key(0), (2, 20, 4))
+    learned = x[0] @ x[1].T if name == "bias" else x[:, 0, 0]
+
+    def loss(x, learned):
+        return cqs.jax.attention(x, x, x, **{name: learned}).sum()
+
+    expected, traced = jax.grad(loss, argnums=1)(x, learned), jax.jit(loss)
+    for argnums in ((0, 1), 0):
+        jax.grad(traced, argnums)(x, learned)
+    _, found = jax.grad(jax.checkpoint(traced), argnums=(0, 1))(x, learned)
+    assert expected.any()
+    assert (found == expected).all()
