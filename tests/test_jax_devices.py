@@ -47,6 +47,20 @@ with jax.set_mesh(mesh):  # on which JAX makes all new arrays
     same = cqs.masks.Predicate(lambda b, h, i, j: documents[i] == documents[j])
     with np.testing.assert_raises_regex(cqs.errors.OptionError, "`mask` must be a function that computes on one"):
         jax.jit(lambda x: cqs.jax.attention(x, x, x, mask=same))(spread)
+
+x = jnp.asarray(np.array(q[:, :, :8]))  # not committed to a device
+whole, lse = cqs.attention(x, x, x, sink_logits=(sinks := jnp.ones(4)), return_lse=True)
+dsinks, halves = cqs.backward.sink_logits_backward(x, whole, lse, sinks), (x[..., :4, :], x[..., 4:, :])
+with jax.set_mesh(mesh):
+    a = cqs.Partial(*cqs.attention(x, halves[0], halves[0], sink_logits=sinks, return_lse=True))
+    b = cqs.Partial(*cqs.attention(x, halves[1], halves[1], return_lse=True))
+    np.testing.assert_allclose(cqs.merge(a, b).out, whole, atol=1e-5)
+    np.testing.assert_allclose(cqs.backward.sink_logits_backward(x, whole, lse, sinks), dsinks, atol=1e-5)
+with jax.default_device(second := jax.devices()[1]):
+    free = jnp.ones((1, 4, 4))
+for y in (free, jax.device_put(free, second)):
+    out = cqs.attention(y, y, y)
+    assert (out.devices(), out.committed) == ({second}, y.committed)
 print("equal")
 """
 

@@ -95,7 +95,7 @@ def namespace_of(**arrays: Array) -> Namespace:
         elif xp is not namespace:
             rule = f"be of the same library as `{first}`, {_library(reference)}"
             raise BackendError.of(name, rule, _library(array), "convert one of them; nothing is moved silently")
-        elif device(array) != device(reference):
+        elif not is_jax_array(array) and device(array) != device(reference):  # JAX moves arrays, or refuses, itself
             rule = f"be on the device of `{first}`, {device(reference)}"
             raise BackendError.of(name, rule, device(array), "move one of them; nothing is moved silently")
     return namespace

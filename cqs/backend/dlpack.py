@@ -114,9 +114,16 @@ def _borrowed_from_jax(arguments: dict[str, Any]) -> tuple[tuple[Any, ...], Call
         else:
             views.append(_viewed(name, x, np.asarray))
     namespace_of(**{name: x for name, x in zip(arguments, views, strict=True) if is_array_api_obj(x)})
-    out_view, devices = views[-1], list(next(iter(arguments.values())).devices())
-    place = devices[0] if len(devices) == 1 else None
-    return tuple(views), lambda x: jax.device_put(x, place) if x is not out_view and _is_plain(x) else x
+    out_view, first = views[-1], next(iter(arguments.values()))
+    device, *others = sorted(first.devices(), key=lambda device: device.id)
+    # JAX refuses to use an array that is committed to one device together with a mesh
+    place = device if first.committed and not others else None
+
+    def hand_out(array: Array) -> Array:
+        with jax.default_device(device):
+            return jax.device_put(array, place) if array is not out_view and _is_plain(array) else array
+
+    return tuple(views), hand_out
 
 
 def _viewed(name: str, tensor: Array, view: Callable[[Array], Array]) -> Array:

@@ -107,7 +107,8 @@ def _of_heads(
         halves = ((*heads[:axis], half, *heads[axis + 1 :]) for half in (heads[axis][:middle], heads[axis][middle:]))
         return xp.concat([_of_heads(xp, dout, out, lse, logits, dlse, most, half) for half in halves], axis=axis)
     lead = tuple(slice(x.start, x.stop) for x in heads)  # only blocks are sliced, since slices of JAX are copies
-    of_heads, zero = (xp.zeros(size, dtype=wide, device=lse.device) for size in (shape, ()))
+    of_heads = xp.zeros_like(logits[lead])  # with a `device`, JAX would commit it to that
+    zero = xp.zeros_like(of_heads)[..., None, None]
     for rows in even_cuts(lse.shape[-1], max(most // a_row, 1)):
         block = (*lead, slice(rows.start, rows.stop))
         block_out, block_dout = (xp.astype(x[(*block, slice(None))], wide, copy=False) for x in (out, dout))
