@@ -1,8 +1,7 @@
 """Attention that JAX can trace, differentiate and vectorise. This library computes it in main memory."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
 from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple, Never
 
@@ -11,6 +10,7 @@ import numpy.typing as npt
 
 import cqs.api
 from cqs.backend.arrays import is_of_jax
+from cqs.backend.meshes import axes_of, outside_of_tracing, varying, varying_alike
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.broadcasting import broadcasts
 from cqs.checks import true_or_false
@@ -117,7 +117,7 @@ def attention(
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
     joined = _joined(options, {name: _stand_in(x) for name, x in arrays.items()})
-    with _outside_of_tracing():  # a `Predicate` may call functions of JAX
+    with outside_of_tracing():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
         fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
     _refuse_waiting(rule, (q, k, v))
@@ -129,20 +129,8 @@ def attention(
         function = _new_differentiable(*fixed)
     else:
         function = _differentiable(*fixed)
-    out, lse = function(*_varying_alike((q, k, v, arrays)))
+    out, lse = function(*varying_alike((q, k, v, arrays)))
     return (out, lse) if return_lse else out
-
-
-@contextmanager
-def _outside_of_tracing() -> Iterator[None]:
-    """Let functions of JAX compute at once, and on one device, also inside `jax.jit` and `jax.shard_map`."""
-    import jax
-
-    with ExitStack() as stack:
-        if hasattr(jax.sharding, "use_abstract_mesh"):
-            stack.enter_context(jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())))
-        stack.enter_context(jax.ensure_compile_time_eval())
-        yield
 
 
 class _Combined(NamedTuple):
@@ -209,38 +197,6 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
             raise OptionError.of("mask", "be a function that computes on one device", got, remedy)
 
 
-def _varying_alike(arrays: Any) -> Any:
-    """Mark arrays as varying over all mesh axes that any of them varies over, inside `jax.shard_map`.
-
-    JAX then adds up the gradients of an array that is the same on several devices.
-    """
-    import jax
-
-    axes = _axes_of(arrays)
-    return jax.tree.map(lambda x: _varying(x, axes - _axes_of(x)), arrays) if axes else arrays
-
-
-def _axes_of(arrays: Any) -> frozenset[str]:
-    """Return the mesh axes of `jax.shard_map` over which any of the arrays varies."""
-    import jax
-
-    kinds = [jax.typeof(x) for x in jax.tree.leaves(arrays)] if hasattr(jax, "shard_map") else []
-    types = [getattr(kind, "manual_axis_type", None) for kind in kinds]  # since JAX 0.10; before, `vma` of the type
-    return frozenset().union(
-        *(t.varying if t else getattr(kind, "vma", ()) for t, kind in zip(types, kinds, strict=True))
-    )
-
-
-def _varying(x: Array, axes: frozenset[str]) -> Array:
-    """Mark an array as varying over mesh axes."""
-    import jax
-
-    if not axes:
-        return x
-    cast = getattr(jax.lax, "pcast", None)
-    return cast(x, tuple(axes), to="varying") if cast else jax.lax.pvary(x, tuple(axes))
-
-
 def _of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
     """Add leading axes of length 1 to an array, so that `jax.vmap` can map over it together with q, k and v."""
     shape = (*[1] * (len(full) - x.ndim), *x.shape)
@@ -293,8 +249,8 @@ def _new_differentiable(
     out_type, lse_type = (jax.ShapeDtypeStruct(shape, wide) for shape in (problem.out_shape, problem.lse_shape))
 
     def called(function: Callable[..., Any], result_types: Any, *arrays: Any) -> Any:
-        results, axes = jax.pure_callback(function, result_types, *arrays, vmap_method=method), _axes_of(arrays)
-        return jax.tree.map(lambda x: _varying(x, axes), results)  # which JAX cannot know of a callback
+        results, axes = jax.pure_callback(function, result_types, *arrays, vmap_method=method), axes_of(arrays)
+        return jax.tree.map(lambda x: varying(x, axes), results)  # which JAX cannot know of a callback
 
     def attend(q: Array, k: Array, v: Array, arrays: dict[str, Array]) -> tuple[Array, Array]:
         out, lse = called(narrow, (jax.ShapeDtypeStruct(problem.out_shape, q.dtype), lse_type), q, k, v, arrays)
