@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 import cqs.api
 from cqs.backend.arrays import is_of_jax
-from cqs.backend.meshes import axes_of, outside_of_tracing, varying, varying_alike
+from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.broadcasting import broadcasts
 from cqs.checks import true_or_false
@@ -184,10 +184,13 @@ def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
 
 
 def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
-    """Refuse a `Predicate` that computes on a mesh, if the arrays are on one: it would wait for its own callback."""
+    """Refuse a `Predicate` that computes on a mesh, if the call runs on one: it would wait for its own callback."""
     import jax
 
-    if not hasattr(jax, "set_mesh") or all(jax.typeof(x).sharding.mesh.size <= 1 for x in arrays):
+    if not hasattr(jax, "set_mesh"):
+        return
+    meshes = jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)
+    if all(mesh.size <= 1 for mesh in meshes):
         return
     for predicate in _predicates(rule):
         with ThreadPoolExecutor(1) as thread:  # which has no current mesh, like that of a callback
@@ -250,15 +253,16 @@ def _new_differentiable(
 
     def called(function: Callable[..., Any], result_types: Any, *arrays: Any) -> Any:
         results, axes = jax.pure_callback(function, result_types, *arrays, vmap_method=method), axes_of(arrays)
+        results = jax.lax.optimization_barrier(results)  # on a mesh, JAX cannot return those of a callback directly
         return jax.tree.map(lambda x: varying(x, axes), results)  # which JAX cannot know of a callback
 
     def attend(q: Array, k: Array, v: Array, arrays: dict[str, Array]) -> tuple[Array, Array]:
         out, lse = called(narrow, (jax.ShapeDtypeStruct(problem.out_shape, q.dtype), lse_type), q, k, v, arrays)
-        return out, lse
+        return sharded_like(out, q, -1), sharded_like(lse, q, -1)
 
     def forward(*primals: Any) -> tuple[tuple[Array, Array], tuple[Any, ...]]:
         q, k, v, arrays = jax.tree.map(lambda x: x.value, primals)
-        out, lse = called(wide_output, (out_type, lse_type), q, k, v, arrays)
+        out, lse = (sharded_like(x, q, -1) for x in called(wide_output, (out_type, lse_type), q, k, v, arrays))
         # lengths tell which arrays are differentiated; of the keys, JAX only remembers those of its latest trace
         marks = {name: jax.numpy.zeros(int(x.perturbed)) for name, x in primals[3].items()}
         return (out.astype(q.dtype), lse), (q, k, v, out, lse, arrays, marks)
@@ -270,14 +274,16 @@ def _new_differentiable(
         dout, dlse = (
             jax.numpy.zeros(x.shape, x.dtype) if zero else x for x, zero in zip(cotangents, is_zero, strict=True)
         )
-        result_types = {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in (("q", q), ("k", k), ("v", v))}
-        result_types |= {name: jax.ShapeDtypeStruct(arrays[name].shape, arrays[name].dtype) for name in differentiated}
+        primals = {"q": q, "k": k, "v": v} | {name: arrays[name] for name in differentiated}
+        result_types = {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in primals.items()}
         gradients = called(gradients_of(differentiated), result_types, dout, dlse, q, k, v, out, lse, arrays)
+        gradients = jax.tree.map(sharded_like, gradients, primals)
         return gradients["q"], gradients["k"], gradients["v"], {name: gradients.get(name) for name in arrays}
 
     differentiable: Callable[..., tuple[Array, Array]] = jax.custom_vjp(attend)
     differentiable.defvjp(forward, backward, symbolic_zeros=True)  # type: ignore[attr-defined]
-    return differentiable
+    compiled: Callable[..., tuple[Array, Array]] = jax.jit(differentiable)  # the callback together with its barrier
+    return compiled
 
 
 # JAX compiles again for every new function, so calls with the same options share one

@@ -1,4 +1,4 @@
-"""`cqs.jax.attention` with arrays that `jax.shard_map` divides among devices, and with functions that change."""
+"""`cqs.jax.attention` with arrays that are divided among devices, and with functions and traces that change."""
 
 import subprocess
 import sys
@@ -56,6 +56,16 @@ with jax.set_mesh(mesh):
     b = cqs.Partial(*cqs.attention(x, halves[1], halves[1], return_lse=True))
     np.testing.assert_allclose(cqs.merge(a, b).out, whole, atol=1e-5)
     np.testing.assert_allclose(cqs.backward.sink_logits_backward(x, whole, lse, sinks), dsinks, atol=1e-5)
+
+results = jax.value_and_grad(loss)(x, x[:1], head), cqs.jax.attention(x, x, x)
+for kind in (jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit):
+    with jax.set_mesh(jax.make_mesh((2,), ("x",), axis_types=(kind,))):  # without `shard_map` and `jit`
+        y = jax.device_put(x, P("x"))
+        found = jax.value_and_grad(loss)(y, x[:1], head), cqs.jax.attention(x, x, x)
+        jax.tree.map(lambda a, b: np.testing.assert_allclose(a + 0, b, rtol=1e-4, atol=1e-4), found, results)
+with jax.set_mesh(mesh), np.testing.assert_raises_regex(cqs.errors.OptionError, "a function that computes on one"):
+    cqs.jax.attention(x, x, x, mask=same)
+
 with jax.default_device(second := jax.devices()[1]):
     free = jnp.ones((1, 4, 4))
 for y in (free, jax.device_put(free, second)):

@@ -6,7 +6,7 @@ from typing import Any
 
 from cqs.types import Array
 
-__all__ = ["axes_of", "outside_of_tracing", "varying", "varying_alike"]
+__all__ = ["axes_of", "outside_of_tracing", "sharded_like", "varying", "varying_alike"]
 
 
 @contextmanager
@@ -51,3 +51,13 @@ def varying(x: Array, axes: frozenset[str]) -> Array:
         return x
     cast = getattr(jax.lax, "pcast", None)
     return cast(x, tuple(axes), to="varying") if cast else jax.lax.pvary(x, tuple(axes))
+
+
+def sharded_like(x: Array, like: Array, stop: int | None = None) -> Array:
+    """Divide an array like the axes `[:stop]` of another, on a mesh whose shardings are part of the types."""
+    import jax
+
+    sharding = jax.typeof(like).sharding if hasattr(jax, "reshard") else None
+    if sharding is None or not sharding.mesh.explicit_axes:
+        return x
+    return jax.reshard(x, sharding.update(spec=jax.sharding.PartitionSpec(*tuple(sharding.spec)[:stop])))
