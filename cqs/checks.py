@@ -3,6 +3,7 @@
 import numbers
 import operator
 import os
+import sys
 
 import numpy as np
 
@@ -17,6 +18,7 @@ __all__ = [
     "fraction",
     "is_distributed",
     "refuse_distributed",
+    "refuse_ref",
     "true_or_false",
     "whole_number",
 ]
@@ -96,6 +98,12 @@ def refuse_distributed(name: str, x: object) -> None:
         remedy = f"give `{name}.to_local()` if that has the batch entries and heads of this process, else "
         remedy += f"`{name}.full_tensor()`; both pass gradients on"
         raise BackendError.of(name, "be a tensor of this process", "a `DTensor`", remedy)
+
+
+def refuse_ref(name: str, x: object) -> None:
+    """Refuse a `Ref` of JAX, traced or not, whose numbers have to be read first."""
+    if type(x).__module__.startswith("jax.") and isinstance(x, getattr(sys.modules["jax"], "Ref", ())):
+        raise BackendError.of(name, "be an array", "a `Ref` of JAX", f"read it, as in `{name}[...]`")
 
 
 def check_places(**arrays: object) -> None:

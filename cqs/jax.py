@@ -13,7 +13,7 @@ from cqs.backend.arrays import is_of_jax
 from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.broadcasting import broadcasts
-from cqs.checks import true_or_false
+from cqs.checks import refuse_ref, true_or_false
 from cqs.errors import BackendError, CQSError, OptionError, ShapeError, refuse_unknown
 from cqs.masks import And, Causal, Dense, Mask, Predicate
 from cqs.masks.algebra import operands_of
@@ -94,6 +94,7 @@ def attention(
     refuse_unknown(attention, unknown)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     for name, x in (("q", q), ("k", k), ("v", v)):
+        refuse_ref(name, x)
         if not is_of_jax(x):
             raise BackendError.of(name, "be an array of JAX", type(x).__name__, "for others there is `cqs.attention`")
     import jax
@@ -202,6 +203,7 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
 
 def _of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
     """Add leading axes of length 1 to an array, so that `jax.vmap` can map over it together with q, k and v."""
+    refuse_ref(name, x)
     shape = (*[1] * (len(full) - x.ndim), *x.shape)
     if len(shape) != len(full) or not broadcasts(shape, full):
         remedy = "give an axis for each of these, or of length 1"

@@ -111,3 +111,14 @@ def test_a_traced_function_may_be_differentiated_for_other_arguments_in_between(
     _, found = jax.grad(jax.checkpoint(traced), argnums=(0, 1))(x, learned)
     assert expected.any()
     assert (found == expected).all()
+
+
+@pytest.mark.skipif(not hasattr(jax, "new_ref"), reason="this JAX has no `jax.new_ref`")
+@pytest.mark.parametrize("name", ["q", "k", "bias", "sink_logits", "mask"])
+def test_a_ref_is_refused_with_how_to_read_it(name: str) -> None:
+    x = jax.numpy.ones((2, 4, 4))
+    given = {"q": x, "k": x, "v": x, "bias": x, "sink_logits": x[:, 0, 0], "mask": x > 0}
+    given[name] = jax.new_ref(given[name])
+    for attend in (cqs.attention, cqs.jax.attention, jax.jit(cqs.jax.attention)):
+        with pytest.raises(cqs.errors.BackendError, match=rf"got a `Ref` of JAX; read it, as in `{name}\[\.\.\.\]`"):
+            attend(**given)

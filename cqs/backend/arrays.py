@@ -21,6 +21,7 @@ from array_api_compat import (
 )
 
 from cqs.backend.subnormals import are_lost, with_subnormals
+from cqs.checks import refuse_ref
 from cqs.errors import BackendError
 from cqs.machine import available_cpus
 from cqs.schedule.scratch import MERGE_BLOCK
@@ -87,6 +88,7 @@ def namespace_of(**arrays: Array) -> Namespace:
         try:
             xp = _namespace(array)
         except TypeError:
+            refuse_ref(name, array)
             rule = "be an array of a library with an array-API namespace (NumPy, CuPy, torch, ...)"
             remedy = f"convert it, as in `{'x.toarray()' if hasattr(array, 'toarray') else 'np.asarray(x)'}`"
             raise BackendError.of(name, rule, type(array).__name__, remedy) from None

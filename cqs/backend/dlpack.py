@@ -12,7 +12,7 @@ from cqs.backend.arrays import is_negative, may_have_derivative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.graphs import is_traced_by_torch
 from cqs.broadcasting import unexpanded
-from cqs.checks import refuse_distributed
+from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
@@ -48,6 +48,8 @@ def borrowed(
     first, arguments = next(iter(arguments.values())), {**arguments, "out": out}
     for name, x in arguments.items():
         refuse_distributed(name, x)
+        if name != "out":  # which is only written to
+            refuse_ref(name, x)
     if is_jax_array(first):
         return _borrowed_from_jax(arguments)
     if is_torch_array(first) and is_traced_by_torch():

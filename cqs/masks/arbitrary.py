@@ -12,7 +12,7 @@ import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast
-from cqs.checks import refuse_distributed
+from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
@@ -260,6 +260,7 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
 def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
+    refuse_ref(name, array)
     if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None:  # of pandas, Polars or xarray
         array = array.to_numpy()
     if hasattr(array, "toarray"):
