@@ -93,6 +93,7 @@ def attention(
     """
     refuse_unknown(attention, unknown)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
+    q, k, v, mask, numbers, sink_logits = map(_unwrapped, (q, k, v, mask, numbers_of(bias), sink_logits))
     for name, x in (("q", q), ("k", k), ("v", v)):
         refuse_ref(name, x)
         if not is_of_jax(x):
@@ -110,7 +111,7 @@ def attention(
         "workers": workers, "memory": memory, "is_causal": is_causal, "strategy": strategy, "mask": rule,
         "scale": _number("scale", scale, "multiply q by it, and give `scale=1`"),
         "softcap": _number("softcap", softcap, "it is fixed when the function is traced"),
-        "table" if isinstance(bias, Relative) else "bias": numbers_of(bias), "sink_logits": sink_logits,
+        "table" if isinstance(bias, Relative) else "bias": numbers, "sink_logits": sink_logits,
     }  # fmt: skip
     arrays = {name: _of_rank("mask", x, full["mask"]) for name, x in masks.items()} | {
         name: _of_rank(name, options.pop(name), full[name])
@@ -139,6 +140,11 @@ class _Combined(NamedTuple):
 
     kind: type[Mask]
     parts: tuple[Any, ...]
+
+
+def _unwrapped(x: Any) -> Any:
+    """Return the array in a wrapper that the functions of `jax.numpy` accept, such as a parameter of Flax."""
+    return x.__jax_array__() if callable(getattr(x, "__jax_array__", None)) else x  # None for a traced value
 
 
 def _number(name: str, x: Any, remedy: str) -> Any:

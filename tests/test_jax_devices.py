@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -122,3 +123,15 @@ def test_a_ref_is_refused_with_how_to_read_it(name: str) -> None:
     for attend in (cqs.attention, cqs.jax.attention, jax.jit(cqs.jax.attention)):
         with pytest.raises(cqs.errors.BackendError, match=rf"got a `Ref` of JAX; read it, as in `{name}\[\.\.\.\]`"):
             attend(**given)
+
+
+def test_arrays_may_be_wrapped_like_parameters_of_flax() -> None:
+    def loss(x, bias, sinks, wrap):
+        return cqs.jax.attention(x, wrap(x), x, bias=wrap(bias), sink_logits=wrap(sinks), mask=wrap(bias > 0)).sum()
+
+    x = jax.random.normal(jax.random.key(0), (2, 20, 4))
+    found, expected = (
+        jax.grad(loss, argnums=(0, 1, 2))(x, x[0] @ x[1].T, x[:, 0, 0], wrap)
+        for wrap in (lambda x: SimpleNamespace(__jax_array__=lambda: x), lambda x: x)
+    )
+    assert all((a == b).all() for a, b in zip(found, expected, strict=True))
