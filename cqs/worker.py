@@ -5,11 +5,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Self
 
-from cqs.backend.arrays import plain_arithmetic
+import numpy as np
+
+from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
 from cqs.checks import check_listener
 from cqs.computation import Computation, joined
-from cqs.errors import OptionError, ShapeError, TileError
+from cqs.errors import BackendError, OptionError, ShapeError, TileError
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Direct, Feed
 from cqs.kernels import KERNELS, Attend
@@ -18,7 +20,7 @@ from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Grain, Plan, Task, Tile
 from cqs.scores import Scores
-from cqs.sources import ArraySource, Input, InputSource, Source
+from cqs.sources import ArraySource, Input, InputSource, Source, like_of
 from cqs.sources.excerpts import source_of_task
 
 __all__ = ["TaskResult", "Worker"]
@@ -114,7 +116,13 @@ class Worker:
         """
         if not isinstance(plan, Plan):
             raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "make one by `cqs.plan(q, k, v)`")
-        return cls(plan.problem, source, KERNELS[plan.setting.kernel].attend, scores, plan.grain, emit)
+        kernel = KERNELS[plan.setting.kernel]
+        like = like_of(source.q) if isinstance(source, InputSource) else np.empty(0)
+        if kernel.takes(np) and not kernel.takes(namespace_of(q=like)):  # plans for GPUs also read from NumPy
+            rule = f"have NumPy arrays for the plan's kernel, {kernel.name!r}"
+            remedy = "give `np.asarray(x)`, which copies no array of PyTorch or JAX in main memory"
+            raise BackendError.of("source", rule, type(like).__name__, remedy)
+        return cls(plan.problem, source, kernel.attend, scores, plan.grain, emit)
 
     def _check_inputs(self, source: InputSource) -> None:
         for name, shape in self.problem.input_shapes.items():

@@ -249,3 +249,10 @@ def test_a_distributed_tensor_is_refused_with_what_to_give() -> None:
     x._spec = SimpleNamespace(placements=())
     with pytest.raises(cqs.errors.BackendError, match=r"`DTensor`.*`q.to_local\(\)`"):
         cqs.attention(x, x, x)
+
+
+@pytest.mark.parametrize("library", ["torch", "jax.numpy"])
+def test_a_worker_refuses_arrays_that_the_kernel_of_its_plan_does_not_take(library: str) -> None:
+    x = pytest.importorskip(library).asarray(random(2, 40, 8))
+    with pytest.raises(BackendError, match=r"`source` must have NumPy arrays for the plan's kernel.*`np.asarray"):
+        cqs.Worker.of(cqs.plan(x, x, x), cqs.ArraySource(x, x, x))
