@@ -259,7 +259,8 @@ def _new_differentiable(
     gradients_of = cache(partial(partial, checked, _gradients))  # JAX compiles again for every new function
     out_type, lse_type = (jax.ShapeDtypeStruct(shape, wide) for shape in (problem.out_shape, problem.lse_shape))
 
-    def called(function: Callable[..., Any], result_types: Any, *arrays: Any) -> Any:
+    @partial(jax.jit, static_argnums=(0, 1))  # so that a callback is always compiled together with its barrier
+    def called(function: Callable[..., Any], result_types: tuple[Any, ...], *arrays: Any) -> Any:
         results, axes = jax.pure_callback(function, result_types, *arrays, vmap_method=method), axes_of(arrays)
         results = jax.lax.optimization_barrier(results)  # on a mesh, JAX cannot return those of a callback directly
         return jax.tree.map(lambda x: varying(x, axes), results)  # which JAX cannot know of a callback
@@ -283,15 +284,14 @@ def _new_differentiable(
             jax.numpy.zeros(x.shape, x.dtype) if zero else x for x, zero in zip(cotangents, is_zero, strict=True)
         )
         primals = {"q": q, "k": k, "v": v} | {name: arrays[name] for name in differentiated}
-        result_types = {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in primals.items()}
-        gradients = called(gradients_of(differentiated), result_types, dout, dlse, q, k, v, out, lse, arrays)
-        gradients = jax.tree.map(sharded_like, gradients, primals)
+        result_types = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in primals.values())
+        results = called(gradients_of(differentiated), result_types, dout, dlse, q, k, v, out, lse, arrays)
+        gradients = {name: sharded_like(x, primals[name]) for name, x in zip(primals, results, strict=True)}
         return gradients["q"], gradients["k"], gradients["v"], {name: gradients.get(name) for name in arrays}
 
     differentiable: Callable[..., tuple[Array, Array]] = jax.custom_vjp(attend)
     differentiable.defvjp(forward, backward, symbolic_zeros=True)  # type: ignore[attr-defined]
-    compiled: Callable[..., tuple[Array, Array]] = jax.jit(differentiable)  # the callback together with its barrier
-    return compiled
+    return differentiable
 
 
 # JAX compiles again for every new function, so calls with the same options share one
@@ -314,7 +314,7 @@ def _wide_output(options: dict[str, Any], n_axes: int, *operands: Any) -> tuple[
 
 def _gradients(
     options: dict[str, Any], n_axes: int, differentiated: tuple[str, ...], *operands: Any
-) -> dict[str, Array]:
+) -> tuple[Array, ...]:
     dout, dlse, q, k, v, out, lse, arrays = _as_numpy(n_axes, *operands, repeats=("sink_logits", *differentiated))
     joined = _joined(options, arrays)
     sinks = joined.pop("sink_logits")
@@ -323,7 +323,8 @@ def _gradients(
     if "sink_logits" in differentiated:  # first, while the other gradients take no memory
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(dout, q, k, v, out, lse, dlse=dlse, **joined, return_dbias=asks_bias)
-    return named | dict(zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False))
+    named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
+    return tuple(named[name] for name in ("q", "k", "v", *differentiated))
 
 
 def _joined(options: dict[str, Any], arrays: dict[str, Array]) -> dict[str, Any]:
