@@ -3,7 +3,6 @@
 import numbers
 import operator
 import os
-import sys
 
 import numpy as np
 
@@ -102,7 +101,7 @@ def refuse_distributed(name: str, x: object) -> None:
 
 def refuse_ref(name: str, x: object) -> None:
     """Refuse a `Ref` of JAX, traced or not, whose numbers have to be read first."""
-    if type(x).__module__.startswith("jax.") and isinstance(x, getattr(sys.modules["jax"], "Ref", ())):
+    if type(x).__module__.startswith("jax.") and type(getattr(x, "aval", None)).__name__ == "AbstractRef":
         raise BackendError.of(name, "be an array", "a `Ref` of JAX", f"read it, as in `{name}[...]`")
 
 
