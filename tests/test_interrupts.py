@@ -48,3 +48,23 @@ def test_a_long_task_is_left_soon_and_no_output_is_there(what: str, workers: int
     out, err = process.communicate(timeout=10)  # whole tasks take minutes
     assert out == "interrupted []\n", err
     assert not (tmp_path / "out.npy").exists()
+
+
+_IMPORTS = """
+import sys, threading
+import numpy as np
+import cqs
+from cqs.engines import LocalEngine
+
+def note(event, arguments):
+    if event == "import" and threading.current_thread() is threading.main_thread():
+        print(arguments[0])
+
+x = np.ones((2, 200, 8), np.float32)
+cqs.attention(x, x, x, engine=LocalEngine(1), on_event=lambda e: e.kind == "TaskStarted" and sys.addaudithook(note))
+"""
+
+
+def test_the_main_thread_imports_nothing_while_it_computes() -> None:
+    # Ctrl-C in an import can leave Python's import lock held, and then a thread that the call waits for never ends
+    assert subprocess.run([sys.executable, "-c", _IMPORTS], capture_output=True, text=True, check=True).stdout == ""

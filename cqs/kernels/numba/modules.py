@@ -89,6 +89,7 @@ def _loaded(name: str) -> ModuleType:
         def on_end(self, event: Event) -> None:
             pass
 
+    import_module("numpy.ma")  # else Numba does in the first call, where Ctrl-C could leave Python's import lock held
     announcer = Announcer()
     with install_listener("numba:compile", announcer):
         module = import_module(name)
