@@ -86,6 +86,10 @@ class LocalEngine:
 
     def _in_teams(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int) -> None:
         """Run several tasks at a time. The thread that computes the next result passes it on, and wakes no other."""
+        if n_teams == 1:
+            for i in tasks:
+                accept(worker.run(plan.task(i), self.threads))
+            return
         turns, stop = Turns(accept, tasks, most_ahead=n_teams), threading.Event()
 
         def work(i: int, _: object) -> None:
