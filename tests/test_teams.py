@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
@@ -13,11 +14,12 @@ from hypothesis import strategies as st
 import cqs
 import cqs.backward.heads
 from cqs.backend.threads import Threads, compute_threads
-from cqs.engines import LocalEngine
+from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting, Task
 from cqs.schedule.teams import stages
 from cqs.scores import ALiBi
+from cqs.worker import TaskResult
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 
@@ -111,6 +113,22 @@ def test_the_last_tasks_run_side_by_side_if_threads_cannot_share_them() -> None:
             return super().run(task)
 
     LocalEngine(4).run(plan, Meeting.of(plan, cqs.ArraySource(x, x, x)), lambda _: None)
+
+
+@pytest.mark.parametrize("is_executor", [False, True])
+def test_a_plan_for_one_team_runs_side_by_side_on_an_engine_with_room_for_more(is_executor: bool) -> None:
+    x, together = ones(8, 65_536), threading.Barrier(2, timeout=SECONDS)
+    plan = cqs.plan(x, x, x, workers=4, engine=LocalEngine(2))
+    assert plan.setting.is_one_by_one
+
+    class Meeting(cqs.Worker):
+        def run(self, task: Task, threads: int = 1, feed: Any = None) -> Any:
+            together.wait()
+            return TaskResult(task, ())
+
+    with ThreadPoolExecutor(2) as pool:
+        engine = ExecutorEngine(pool, in_flight=2) if is_executor else LocalEngine(4)
+        engine.run(plan, Meeting.of(plan, cqs.ArraySource(x, x, x)), lambda _: None)
 
 
 @pytest.mark.parametrize("in_flight", [2, 3, 6])

@@ -72,9 +72,10 @@ class LocalEngine:
 
         If the plan runs one task at a time, each task uses all threads, and the next inputs are read meanwhile.
         Otherwise the threads form equal teams, one for each task in flight, and larger ones for the last tasks.
+        Threads beyond those of the plan form more teams, unless it has a budget or reads its inputs into memory.
         """
         tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
-        if setting.is_one_by_one:
+        if setting.is_one_by_one and not (setting.is_advice and self.threads > setting.threads):
             self._one_by_one(plan, worker, accept, tasks)
             return
         in_flight = max(setting.in_flight, setting.in_flight * self.threads // setting.threads)  # more than planned for
@@ -201,7 +202,7 @@ class ExecutorEngine:
                 wait(running)
 
     def _most_in_flight(self, setting: Setting) -> int:
-        in_flight = min(self.in_flight, setting.in_flight)
+        in_flight = min(self.in_flight, max(setting.in_flight, setting.threads * setting.is_advice))
         return max(in_flight, 2 * _n_workers(self.executor)) if self._may_grow and setting.memory is None else in_flight
 
 

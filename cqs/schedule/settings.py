@@ -178,6 +178,11 @@ class Setting:
         return self.in_flight == 1
 
     @property
+    def is_advice(self) -> bool:
+        """Whether `in_flight` only suits these threads, so that an engine with more threads may run more tasks."""
+        return self.threads > 1 and self.memory is None and not self.is_staged
+
+    @property
     def n_cpus(self) -> int:
         """Number of CPUs that compute at a time. An executor gets two tasks for each of its workers."""
         return max(self.threads, self.in_flight // 2)
