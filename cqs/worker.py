@@ -9,6 +9,7 @@ import numpy as np
 
 from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
+from cqs.backend.dlpack import borrowed
 from cqs.checks import check_listener
 from cqs.computation import Computation, joined
 from cqs.errors import BackendError, OptionError, ShapeError, TileError
@@ -112,15 +113,19 @@ class Worker:
     def of(cls, plan: Plan, source: Source, scores: Scores | None = None, emit: Emit = None) -> Self:
         """Return a worker that runs the tasks as planned, with the plan's kernel and block sizes.
 
-        See `Worker` for the other arguments. `scores` are needed if the plan is for changed scores.
+        See `Worker` for the other arguments. `scores` are needed if the plan is for changed scores. If the kernel
+        is for NumPy, the tensors or JAX arrays of an `ArraySource` are viewed in place, and results are NumPy arrays.
         """
         if not isinstance(plan, Plan):
             raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "make one by `cqs.plan(q, k, v)`")
         kernel = KERNELS[plan.setting.kernel]
+        if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
+            arrays = {name: like_of(getattr(source, name)) for name in "qkv"}
+            source = ArraySource(*borrowed(by_cupy=False, by_numpy=True, out=None, **arrays)[0][:3])
         like = like_of(source.q) if isinstance(source, InputSource) else np.empty(0)
         if kernel.takes(np) and not kernel.takes(namespace_of(q=like)):  # plans for GPUs also read from NumPy
             rule = f"have NumPy arrays for the plan's kernel, {kernel.name!r}"
-            remedy = "give `np.asarray(x)`, which copies no array of PyTorch or JAX in main memory"
+            remedy = "convert them, or plan with `kernel='blockwise'`"
             raise BackendError.of("source", rule, type(like).__name__, remedy)
         return cls(plan.problem, source, kernel.attend, scores, plan.grain, emit)
 

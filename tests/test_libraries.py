@@ -252,7 +252,17 @@ def test_a_distributed_tensor_is_refused_with_what_to_give() -> None:
 
 
 @pytest.mark.parametrize("library", ["torch", "jax.numpy"])
-def test_a_worker_refuses_arrays_that_the_kernel_of_its_plan_does_not_take(library: str) -> None:
-    x = pytest.importorskip(library).asarray(random(2, 40, 8))
-    with pytest.raises(BackendError, match=r"`source` must have NumPy arrays for the plan's kernel.*`np.asarray"):
-        cqs.Worker.of(cqs.plan(x, x, x), cqs.ArraySource(x, x, x))
+def test_a_worker_views_arrays_for_a_kernel_of_numpy(library: str) -> None:
+    numbers = random(2, 40, 8)
+    x = pytest.importorskip(library).asarray(numbers)
+    plan = cqs.plan(x, x, x, workers=1)
+    tiler = cqs.Tiler(plan, np.empty_like(numbers))
+    tiler.add(cqs.Worker.of(plan, cqs.ArraySource(x, x, x)).run(plan.task(0)))
+    assert_exact(tiler.result().out, numbers, numbers, numbers)
+
+
+def test_a_worker_refuses_arrays_that_the_kernel_of_its_plan_does_not_take() -> None:
+    numbers = random(2, 40, 8)
+    x = array_api_strict.asarray(numbers)
+    with pytest.raises(BackendError, match=r"`source` must have NumPy arrays for the plan's kernel.*'blockwise'"):
+        cqs.Worker.of(cqs.plan(numbers, numbers, numbers), cqs.ArraySource(x, x, x))
