@@ -281,11 +281,11 @@ def test_every_number_of_workers_of_a_quorum_set_is_tried() -> None:
 def test_a_call_without_a_budget_that_needs_more_than_the_machine_has_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    x = np.broadcast_to(np.float32(0), (8, 1 << 20, 64))  # 2 GiB each, of which nothing is in memory
-    monkeypatch.setattr("cqs.call.total_memory", lambda: 2 << 30)
-    assert cqs.plan(x, x, x).projected_bytes > 2 << 30  # plans may be for other machines
+    x = np.broadcast_to(np.float32(0), (8, 1_400_000, 64))  # 2.7 GiB each, of which nothing is in memory
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 3 << 30)
+    assert cqs.plan(x, x, x).projected_bytes > 3 << 30  # plans may be for other machines
     message = (
-        r"`memory` must be given, since this call needs up to .*, got None; .* has 2.0 GiB: write `memory='1.0 GiB'`"
+        r"`memory` must be given, since this call needs up to .*, got None; .* has 3.0 GiB: write `memory='1.5 GiB'`"
     )
     with pytest.raises(BudgetError, match=message):
         cqs.attention(x, x, x, out=tmp_path / "out.npy")
