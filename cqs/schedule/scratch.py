@@ -19,6 +19,7 @@ __all__ = [
     "LINE_BYTES",
     "LONGEST_VECTOR",
     "MERGE_BLOCK",
+    "MOST_BLOCK_ROWS",
     "MOST_HEAD_SUMS",
     "MOST_ITEMS",
     "MOST_NUMBA_KEYS",
@@ -41,7 +42,7 @@ __all__ = [
     "scratch_bytes",
 ]
 
-_MOST_ROWS, _MOST_COLUMNS, _LEAST_MASKED_ROWS = 512, 4096, 128
+MOST_BLOCK_ROWS, _MOST_COLUMNS, _LEAST_MASKED_ROWS = 512, 4096, 128
 LEAST_STEP = 64  # rows; smaller blocks of a block-sparse mask are computed together if each costs some time
 LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
 _LEAST_ITEMS = 32  # the same for the compiled kernel, which is as fast with small blocks
@@ -88,7 +89,7 @@ def numpy_rows(n_queries: int, widest_bytes: int, block_bytes: int, n_seen: int 
         is wasted, so masked calls use fewer rows.
     """
     area, most_tokens = block_bytes // 4, max(block_bytes // widest_bytes, 16)
-    rows = min(_MOST_ROWS, isqrt(area // 2), most_tokens, n_queries)
+    rows = min(MOST_BLOCK_ROWS, isqrt(area // 2), most_tokens, n_queries)
     if n_seen is not None:
         rows = min(rows, max(min(n_queries // 16, n_seen // 4), _LEAST_MASKED_ROWS))
     return rows
@@ -137,7 +138,7 @@ def _table_bytes(call: CallShape, block_bytes: int) -> int:
 
 
 def _most_lanes(call: CallShape, block_bytes: int) -> int:
-    return max(min(_MOST_ROWS, block_bytes // (8 * call.widest_bytes)), LONGEST_VECTOR)
+    return max(min(MOST_BLOCK_ROWS, block_bytes // (8 * call.widest_bytes)), LONGEST_VECTOR)
 
 
 def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> int:

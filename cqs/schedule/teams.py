@@ -1,7 +1,8 @@
 """How the threads of a machine are divided among tasks: several tasks at a time, each on a team of threads.
 
 Each task that runs holds its results, and is lost if a job is interrupted. So as few run at a time as keep all threads
-busy: one if tasks are large, and one for each thread if they are small.
+busy: one if tasks are large, and one for each thread if they are small. Where only one task may run, its blocks are
+made small enough for all threads.
 """
 
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from typing import NamedTuple
 
 from cqs.problem import AttentionProblem
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import numba_block
+from cqs.schedule.scratch import MOST_BLOCK_ROWS, numba_block
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
 
@@ -18,8 +19,7 @@ __all__ = ["Stage", "stages", "tasks_in_flight", "with_enough_blocks"]
 
 _THREAD_FLOPS = 10**10  # least work of each thread of a team in a kernel call, so that they seldom wait for each other
 _PARTS_A_THREAD = 8  # of a kernel call, if its parts cannot be divided evenly
-_PART_ROWS = 512  # most queries of a block in the kernels for NumPy
-_SPEEDS = {2 << 20: 1.0, 512 << 10: 0.95, 256 << 10: 0.92, 128 << 10: 0.85}  # of the compiled kernel, by block size
+_SPEEDS = {2 << 20: 1.0, 512 << 10: 0.95, 256 << 10: 0.92, 128 << 10: 0.85}  # estimates for the compiled kernel
 _IDLE = 16  # less than one thread in so many may be left without a team
 
 
@@ -51,7 +51,7 @@ def stages(n_tasks: int, threads: int, in_flight: int, parts: int = 0) -> Iterat
     """
     while n_tasks:
         most = min(n_tasks, threads, in_flight)
-        at_once = next(n for n in range(most, 0, -1) if _fill(n, threads) or 0 < parts <= threads // n)
+        at_once = next(n for n in range(most, 0, -1) if _use_all(n, threads) or 0 < parts <= threads // n)
         yield Stage(n_tasks - n_tasks % at_once, at_once)
         n_tasks %= at_once
 
@@ -63,15 +63,16 @@ def tasks_in_flight(problem: AttentionProblem, workers: int, sizes: TaskSizes, g
     least_flops = _THREAD_FLOPS * max(n_tasks * sizes.query_rows // max(call.n_queries, 1), 1)
     is_small = problem.flops_without_mask < 2 * least_flops  # then the mask need not be counted
     largest = 1 if is_small else problem.most_flops // least_flops
+    # heads with masks or scores of their own may get a call each
     are_apart = not problem.mask.is_shared or (setting.changes_scores and setting.computing_kernel == "numpy")
-    n_blocks = (1 if are_apart else call.n_heads) * call.n_queries // _PART_ROWS  # heads may get calls of their own
+    n_blocks = (1 if are_apart else call.n_heads) * call.n_queries // MOST_BLOCK_ROWS
 
     def is_busy(team: int) -> bool:
         is_even = parts > 0 and parts % team == 0
         return team <= largest and (is_even or team * _PARTS_A_THREAD <= (parts or n_blocks))
 
     choices = (threads // team for team in range(threads, 1, -1))
-    most = next((n for n in choices if _fill(n, threads) and is_busy(threads // n)), threads)
+    most = next((n for n in choices if _use_all(n, threads) and is_busy(threads // n)), threads)
     return next(stages(max(n_tasks, 1), threads, most, parts)).at_once
 
 
@@ -94,6 +95,6 @@ def with_enough_blocks(problem: AttentionProblem, sizes: TaskSizes, grain: Grain
     return replace(grain, block_bytes=min(choices, key=seconds))
 
 
-def _fill(n_teams: int, threads: int) -> bool:
+def _use_all(n_teams: int, threads: int) -> bool:
     """Whether so many equal teams have nearly all threads."""
     return _IDLE * (threads % n_teams) < threads

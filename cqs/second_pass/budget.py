@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import islice, product
+from itertools import product
 from operator import itemgetter
 from typing import TypeVar
 
@@ -113,7 +113,7 @@ class PassCandidate(ABC):
         return n_bytes + _BASE_BYTES + objects_bytes(setting, in_flight, sizes)
 
     @property
-    def _n_rounds(self) -> float:
+    def _task_times(self) -> float:
         """The time of the run, in units of the time that a task takes on one thread."""
         setting, parts = self.setting, self.call_parts
         if setting.executor_workers:
@@ -124,7 +124,7 @@ class PassCandidate(ABC):
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
         """Return the time for some operations and bytes. A query on disk may come with `more_width` other numbers."""
         p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
-        seconds = flops / n_tasks / _FLOPS * self._n_rounds + n_tasks * _TASK_SECONDS + moved / _BYTES
+        seconds = flops / n_tasks / _FLOPS * self._task_times + n_tasks * _TASK_SECONDS + moved / _BYTES
         if not setting.chunks:
             return seconds
         reads = estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
@@ -167,12 +167,14 @@ def fastest_within(
 
     def worth_a_try(candidates: Iterator[C]) -> Iterator[C]:
         """Yield the one with the fewest workers that fits, and the first that also has a task for each in flight."""
-        fitting = (c for c in candidates if c.projected_bytes() <= memory)
-        for first in islice(fitting, 1):
-            yield first
-            if first.n_tasks < first.setting.in_flight:
-                enough = islice((c for c in candidates if c.n_tasks >= c.setting.in_flight), 1)
-                yield from (c for c in enough if c.projected_bytes() <= memory)
+        first = next((c for c in candidates if c.projected_bytes() <= memory), None)
+        if first is None:
+            return
+        yield first
+        if first.n_tasks < first.setting.in_flight:
+            larger = next((c for c in candidates if c.n_tasks >= c.setting.in_flight), None)
+            if larger is not None and larger.projected_bytes() <= memory:
+                yield larger
 
     ways = list(_ways(problem, scheduler, inputs))
     fitting = [candidate for way in ways for candidate in worth_a_try(family(*way))]
