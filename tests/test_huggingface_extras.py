@@ -84,6 +84,17 @@ def test_an_unknown_tensor_is_ignored_if_the_caller_says_so() -> None:
         ignoring(torch.nn.Module(), q, k, v, CAUSAL, other=torch.ones(3))
 
 
+def test_the_lengths_of_packed_texts_may_be_tensors() -> None:
+    from transformers.modeling_flash_attention_utils import prepare_fa_kwargs_from_position_ids
+
+    q, k, v = random(*[(1, H, 5, 8)] * 3)
+    bounds, longest = prepare_fa_kwargs_from_position_ids(torch.tensor([[0, 1, 0, 1, 2]]))
+    names = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
+    mask = torch.block_diag(torch.ones(2, 2), torch.ones(3, 3)).bool()
+    found = attend(q, k, v, mask, **dict(zip(names, (*bounds, *longest), strict=True)))
+    torch.testing.assert_close(found, torch.nn.functional.scaled_dot_product_attention(q, k, v, mask))
+
+
 @pytest.mark.parametrize("ignore", ["sizes", None, [3]])
 def test_what_to_ignore_must_be_a_list_of_names(ignore: Any) -> None:
     with pytest.raises(OptionError, match="`ignore` must be a list of names"):
