@@ -131,6 +131,22 @@ def test_a_plan_for_one_team_runs_side_by_side_on_an_engine_with_room_for_more(i
         engine.run(plan, Meeting.of(plan, cqs.ArraySource(x, x, x)), lambda _: None)
 
 
+@pytest.mark.parametrize("limit", [{"memory": 1 << 30}, {"is_staged": True}])
+def test_a_larger_engine_runs_no_more_than_a_limited_plan_counts(limit: dict[str, Any]) -> None:
+    x, lanes, teams = ones(1, 60), set[int](), set[int]()
+    plan = cqs.plan(x, x, x, workers=8, engine=LocalEngine(2))
+    plan = replace(plan, setting=replace(plan.setting, **limit))
+
+    class Noting(cqs.Worker):
+        def run(self, task: Task, threads: int = 1, feed: Any = None) -> Any:
+            lanes.add(threading.get_ident())
+            teams.add(threads)
+            return TaskResult(task, ())
+
+    LocalEngine(64).run(plan, Noting.of(plan, cqs.ArraySource(x, x, x)), lambda _: None)
+    assert len(lanes) * max(teams) <= plan.setting.in_flight == 2
+
+
 @pytest.mark.parametrize("in_flight", [2, 3, 6])
 def test_teams_give_the_same_bits(in_flight: int) -> None:
     x = np.random.default_rng(0).standard_normal((8, 1600, 64), dtype=np.float32)

@@ -75,28 +75,30 @@ class LocalEngine:
         Threads beyond those of the plan form more teams, unless it has a budget or reads its inputs into memory.
         """
         tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
-        if setting.is_one_by_one and not (setting.is_advice and self.threads > setting.threads):
-            self._one_by_one(plan, worker, accept, tasks)
+        threads = self.threads if setting.is_advice else min(self.threads, max(setting.threads, setting.in_flight))
+        if setting.is_one_by_one and threads <= setting.threads:
+            self._one_by_one(plan, worker, accept, tasks, threads)
             return
-        in_flight = max(setting.in_flight, setting.in_flight * self.threads // setting.threads)  # more than planned for
+        in_flight = max(setting.in_flight, setting.in_flight * threads // setting.threads)  # more than planned for
         with compute_threads() as of_kernels:
-            of_kernels.reserve(self.threads)
-            for n_tasks, at_once in stages(len(tasks), self.threads, in_flight, setting.most_sharing):
-                self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once)
+            of_kernels.reserve(threads)
+            for n_tasks, at_once in stages(len(tasks), threads, in_flight, setting.most_sharing):
+                self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once, threads // at_once)
                 tasks = tasks[n_tasks:]
 
-    def _in_teams(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int) -> None:
+    @staticmethod
+    def _in_teams(plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int, team: int) -> None:
         """Run several tasks at a time. The thread that computes the next result passes it on, and wakes no other."""
         if n_teams == 1:
             for i in tasks:
-                accept(worker.run(plan.task(i), self.threads))
+                accept(worker.run(plan.task(i), team))
             return
         turns, stop = Turns(accept, tasks, most_ahead=n_teams), threading.Event()
 
         def work(i: int, _: object) -> None:
             try:
                 with stopped_by(stop):
-                    turns.add(worker.run(plan.task(i), self.threads // n_teams))
+                    turns.add(worker.run(plan.task(i), team))
             except BaseException:
                 turns.close()
                 raise
@@ -108,9 +110,9 @@ class LocalEngine:
                 stop.set()
                 turns.close()
 
-    def _one_by_one(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int]) -> None:
+    @staticmethod
+    def _one_by_one(plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], threads: int) -> None:
         """Run one task after the other, each on all threads. Inputs that must be read into memory are read ahead."""
-        threads = min(self.threads, plan.setting.threads)
         with compute_threads(), ExitStack() as reading:
             feed: Feed | None = None
             if plan.setting.is_staged:
