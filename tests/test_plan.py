@@ -347,10 +347,12 @@ def test_the_same_call_again_has_the_same_plan_and_another_has_another(monkeypat
     others = [plan(99, is_causal=True, memory="64 MiB"), plan(memory="64 MiB"), plan(is_causal=True), plan(workers=7)]
     assert len({first, *others}) == 5
     assert plan(mask=np.eye(100, dtype=bool)) is not plan(mask=np.eye(100, dtype=bool))  # no array must be kept alive
-    many = plan(100_000, kernel="blockwise", engine=cqs.engines.LocalEngine(2))
-    monkeypatch.setattr("cqs.schedule.plan_cache.available_cpus", lambda: 61)
-    monkeypatch.setattr("cqs.schedule.scheduler.available_cpus", lambda: 61)
-    assert plan(100_000, kernel="blockwise", engine=cqs.engines.LocalEngine(2)).workers > many.workers
+    workers = []
+    for n_cpus in (2, 61):
+        monkeypatch.setattr("cqs.schedule.plan_cache.available_cpus", lambda n=n_cpus: n)
+        monkeypatch.setattr("cqs.schedule.scheduler.available_cpus", lambda n=n_cpus: n)
+        workers.append(plan(100_000, kernel="blockwise", engine=cqs.engines.LocalEngine(2)).workers)
+    assert workers[0] < workers[1]
 
 
 def test_a_plan_takes_all_options_of_a_call() -> None:
