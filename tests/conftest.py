@@ -3,7 +3,7 @@ import multiprocessing
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from math import prod
 from pathlib import Path
@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 import cqs
 from cqs.backend.blas import blas_libraries
 from cqs.cli import main
+from cqs.machine import total_memory
 from cqs.schedule.plan_cache import forget_plans
 
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow, HealthCheck.data_too_large]}
@@ -35,6 +36,12 @@ os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, a
 os.environ["TERM"] = "xterm-256color"
 for name in ("COLUMNS", "FORCE_COLOR", "NO_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
     os.environ.pop(name, None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """Start no more processes for `-n auto` than fit in memory: with PyTorch and JAX, each needs more than 1 GiB."""
+    return min((yield), max((total_memory() or 16 << 30) // (3 << 30), 2))
 
 
 @pytest.hookimpl(tryfirst=True)
