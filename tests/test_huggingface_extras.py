@@ -1,4 +1,4 @@
-"""Tensors that layers of transformers pass beside the mask: keys that an indexer selects, and sinks of each query."""
+"""Tensors that layers of transformers pass beside the mask: selected keys, sinks, and the bounds of packed texts."""
 
 from typing import Any
 
@@ -84,15 +84,52 @@ def test_an_unknown_tensor_is_ignored_if_the_caller_says_so() -> None:
         ignoring(torch.nn.Module(), q, k, v, CAUSAL, other=torch.ones(3))
 
 
-def test_the_lengths_of_packed_texts_may_be_tensors() -> None:
-    from transformers.modeling_flash_attention_utils import prepare_fa_kwargs_from_position_ids
+def bounds_of(queries: list[int], keys: list[int]) -> dict[str, Any]:
+    return {"cu_seq_lens_q": torch.tensor(queries), "cu_seq_lens_k": torch.tensor(keys)}
 
-    q, k, v = random(*[(1, H, 5, 8)] * 3)
-    bounds, longest = prepare_fa_kwargs_from_position_ids(torch.tensor([[0, 1, 0, 1, 2]]))
-    names = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
-    mask = torch.block_diag(torch.ones(2, 2), torch.ones(3, 3)).bool()
-    found = attend(q, k, v, mask, **dict(zip(names, (*bounds, *longest), strict=True)))
-    torch.testing.assert_close(found, torch.nn.functional.scaled_dot_product_attention(q, k, v, mask))
+
+@pytest.mark.parametrize("use_cache", [True, False])
+def test_packed_texts_with_bounds_give_what_each_gives_alone(use_cache: bool) -> None:
+    cqs.huggingface.register()
+    model, texts = example_of("mistral")[0].eval(), [torch.randint(3, 50, (n,)) for n in (15, 1, 9)]
+    collate = transformers.DataCollatorWithFlattening(return_flash_attn_kwargs=True)
+    packed = collate([{"input_ids": text.tolist()} for text in texts])
+    packed |= {name: torch.tensor(packed[name]) for name in ("max_length_q", "max_length_k")}  # as in other collators
+    del packed["labels"]
+    with torch.no_grad():
+        model.set_attn_implementation("eager")
+        expected = torch.cat([model(text[None])[0] for text in texts], dim=1)
+        model.set_attn_implementation("cqs")
+        torch.testing.assert_close(model(**packed, use_cache=use_cache)[0], expected, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("kind", ["booleans", "numbers"])
+def test_bounds_of_texts_add_to_a_mask(kind: str) -> None:
+    q, k, v = inputs = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))
+    seen = CAUSAL & torch.block_diag(torch.ones(3, 8), torch.ones(4, 4)).bool()
+    expected = torch.nn.functional.scaled_dot_product_attention(q, k, v, seen)
+    found = attend(q, k, v, causal_mask(kind), **bounds_of([0, 3, T], [0, 8, S]))
+    assert_same_with_gradients(found, expected, inputs)
+
+
+def test_bounds_of_other_tokens_are_meant_for_other_layers() -> None:
+    q, k, v = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))
+    assert attend(q, k, v, CAUSAL, **bounds_of([0, 3, 30], [0, 3, 30])).equal(attend(q, k, v, CAUSAL))
+
+
+@pytest.mark.parametrize("keys", [[0, 3, T], [0, S], [1, 3, S], [0, S + 1, S]])
+def test_bounds_that_do_not_fit_the_keys_are_refused(keys: list[int]) -> None:
+    q, k, v = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))
+    with pytest.raises(OptionError, match="`cu_seq_lens_k` must rise from 0 to the 12 keys"):
+        attend(q, k, v, CAUSAL, **bounds_of([0, 3, T], keys))
+
+
+def test_bounds_do_not_become_constants_of_a_graph() -> None:
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    (q,) = random((1, H, T, 8))
+    with pytest.raises(OptionError, match="`cu_seq_lens_q` must be left out"):
+        make_fx(lambda q, at: attend(q, q, q, None, cu_seq_lens_q=at, cu_seq_lens_k=at))(q, torch.tensor([0, 3, T]))
 
 
 @pytest.mark.parametrize("ignore", ["sizes", None, [3]])

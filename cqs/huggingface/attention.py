@@ -12,7 +12,7 @@ from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
 from cqs.errors import BackendError, DTypeError, OptionError
-from cqs.huggingface.extras import check_extras, checked_names, selection_of, with_sinks
+from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import And, Causal, Mask
@@ -50,9 +50,9 @@ def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any)
 
     Notes
     -----
-    Masks, grouped heads, soft caps, sink logits, position biases and keys that an indexer selects are supported.
-    Gradients are computed by `cqs.autograd.attention`, which also applies dropout. No attention weights are returned;
-    use `attention_maps`.
+    Masks, packed texts, grouped heads, soft caps, sink logits, position biases and keys that an indexer selects are
+    supported. Gradients are computed by `cqs.autograd.attention`, which also applies dropout. No attention weights are
+    returned; use `attention_maps`.
 
     Examples
     --------
@@ -109,6 +109,8 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         if mask is None and (getattr(module, "is_causal", True) if is_causal is None else is_causal):
             mask = Causal() if T > 1 and type(module).__name__ not in _NOT_CAUSAL else None
         mask, bias = _mask_and_bias(mask, position_bias)
+        if (texts := texts_of(extras, query, key)) is not None:  # `transformers` leaves them out if there is a cache
+            mask = _both(mask, texts)
         if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)
@@ -146,8 +148,8 @@ def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask 
     return None, mask if bias is None else bias + mask
 
 
-def _both(mask: Mask | Array | None, selection: Array) -> Mask | Array:
-    """Return a mask that also hides the keys that are not selected. Two tensors give a tensor, which can be traced."""
+def _both(mask: Mask | Array | None, other: Mask | Array) -> Mask | Array:
+    """Return a mask that hides what either of two hides. Two tensors give a tensor, which can be traced."""
     if mask is None:
-        return selection
-    return mask & selection if is_tensor(mask) else And(mask, selection)
+        return other
+    return mask & other if is_tensor(mask) and is_tensor(other) else And(mask, other)

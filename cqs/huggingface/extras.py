@@ -3,20 +3,24 @@
 from collections.abc import Collection
 from typing import Any
 
+import numpy as np
+
 from cqs.backend.arrays import is_tensor
+from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.errors import OptionError
+from cqs.masks import Documents
 from cqs.types import Array
 
-__all__ = ["check_extras", "checked_names", "selection_of", "with_sinks"]
+__all__ = ["check_extras", "checked_names", "selection_of", "texts_of", "with_sinks"]
 
 # Names of tensors that do not affect attention. Many models pass on whatever they are called with, so these include
 # what tokenizers and processors return.
 _HARMLESS = (
-    "position_ids", "cache_position", "cu_seq_lens_q", "cu_seq_lens_k", "num_items_in_batch", "labels",
+    "position_ids", "cache_position", "max_length_q", "max_length_k", "num_items_in_batch", "labels",
     "token_type_ids", "special_tokens_mask", "offset_mapping", "length", "overflow_to_sample_mapping", "seq_idx",
     "shift_labels", "assistant_masks", "input_ids", "mm_token_type_ids", "logits_to_keep", "image_sizes",
-    "max_length_q", "max_length_k",
 )  # fmt: skip
+_BOUNDS = ("cu_seq_lens_q", "cu_seq_lens_k")  # where packed texts begin, and where the last one ends
 
 
 def checked_names(ignore: Any) -> frozenset[str]:
@@ -38,9 +42,31 @@ def check_extras(module: Any, query: Array, extras: dict[str, Any]) -> None:
 def _is_known(name: str, x: Array, query: Array) -> bool:
     """Whether a tensor has a known name, and also the shape that goes with it: other models may use the same name."""
     B, H, T, _ = query.shape
+    if name in _BOUNDS:  # a graph would keep the numbers of one call
+        return x.ndim == 1 and not (x.is_floating_point() or is_traced_by_torch() or is_transformed_by_torch())
     if name == "indices":
         return tuple(x.shape[:-1]) == (B, T) and not x.is_floating_point()
     return name == "sinks" and tuple(x.shape) == (B, H, T, 1)
+
+
+def texts_of(extras: dict[str, Any], query: Array, key: Array) -> Documents | None:
+    """Return the mask of packed texts whose bounds are given as for FlashAttention, if they are those of these queries.
+
+    Bounds of another number of tokens are meant for other layers: a model may pass them on to its encoder of images.
+    """
+    if not all(is_tensor(extras.get(name)) for name in _BOUNDS):
+        return None
+    (B, _, T, _), S = query.shape, key.shape[-2]
+    of_queries, of_keys = (extras[name].tolist() for name in _BOUNDS)
+    if of_queries[-1:] != [B * T]:
+        return None
+    lengths = np.diff(of_queries), np.diff(of_keys)
+    are_in_order = of_queries[:1] == of_keys[:1] == [0] and all((n >= 0).all() for n in lengths)
+    if B != 1 or len(of_keys) != len(of_queries) or of_keys[-1] != S or not are_in_order:
+        rule = f"rise from 0 to the {S} keys of a batch of one row, with as many bounds as `cu_seq_lens_q`"
+        remedy = f"leave out the cache; or if texts may see each other, `register(ignore={list(_BOUNDS)})`"
+        raise OptionError.of("cu_seq_lens_k", rule, f"{np.array(of_keys)} for a batch of {B}", remedy)
+    return Documents(*lengths)
 
 
 def selection_of(indices: Array, n_keys: int) -> Array:
