@@ -1,7 +1,6 @@
 """The main functions: `attention`, and `plan`, which shows how `attention` would run."""
 
 import os
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import closing
@@ -15,13 +14,13 @@ from cqs.errors import refuse_unknown
 from cqs.events import Emit
 from cqs.masks import Mask
 from cqs.options import Options
-from cqs.progress import Progress, reporting
+from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.sources import Output, ShapeInput
 from cqs.tiler import Tiler
 from cqs.types import Array, InputLike
-from cqs.worker import TaskResult, Worker
+from cqs.worker import Worker
 
 __all__ = ["JobPath", "attention", "plan"]
 
@@ -231,14 +230,8 @@ def attention(
             abandoned_on_error(call.target.open()) as output,
             closing(Tiler(call.plan, output, call.sink_logits, report.emit, keeps_rest=False)) as tiler,
         ):
-            accepting = threading.RLock()  # so that progress is reported in order
-
-            def accept(result: TaskResult) -> None:
-                with accepting:
-                    tiler.add(result)
-                    report(tiler.n_added, len(call.plan))
-
-            call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores, report.emit), accept)
+            worker = Worker.of(call.plan, call.source, call.scores, report.emit)
+            call.engine.run(call.plan, worker, counting(report, len(call.plan), tiler.add))
             partial = tiler.result()
         result = call.hand_out(partial.out)
         return (result, call.hand_out(partial.lse)) if return_lse else result

@@ -3,15 +3,14 @@
 import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from time import perf_counter
 from typing import cast
 
 from cqs.backend.arrays import concat_rows, dtype_of, is_out_of_memory, namespace_of
-from cqs.backend.threads import watched_by
-from cqs.events import Emit, TaskRetried, TileAdvanced, TileDone
+from cqs.events import Emit, TaskRetried, TileDone
 from cqs.feeds import Direct, Feed
+from cqs.kernel_events import kernel_events
 from cqs.kernels import Attend, KeyChunk, Region, attend_per_head
 from cqs.kernels.registry import merge_for
 from cqs.masks import Coverage, Mask
@@ -25,7 +24,6 @@ from cqs.types import Array
 
 __all__ = ["Computation", "joined"]
 
-_BETWEEN_EVENTS = 0.2  # seconds
 _TRIM_STEP = 256  # rows
 _log = logging.getLogger("cqs")
 
@@ -172,11 +170,10 @@ class Computation:
 
     def _attend(self, task: Task, bundle: Bundle, queries: list[Array], chunks: list[KeyChunk]) -> Partial:
         """Call the kernel."""
-        start, xp = perf_counter(), namespace_of(q=queries[0])
-        with self._watched(task, bundle, start):
-            partial = attend_per_head(
+        with kernel_events(self.emit, task, bundle, queries[0].shape[:-2]):
+            return attend_per_head(
                 self.attend,
-                queries[0] if len(queries) == 1 else concat_rows(xp, queries),
+                queries[0] if len(queries) == 1 else concat_rows(namespace_of(q=queries[0]), queries),
                 chunks,
                 scale=self.problem.scale,
                 region=Region.of(bundle, self.problem.mask, self.scores),
@@ -184,27 +181,6 @@ class Computation:
                 block_bytes=self.grain.block_bytes,
                 heads=task.heads,
             )
-        self._tell(task, bundle, start)
-        return partial
-
-    def _tell(self, task: Task, bundle: Bundle, start: float) -> None:
-        if self.emit is not None:
-            n_rows, n_columns = _area(bundle)
-            self.emit(TileDone(task=task.index, start=start, n_rows=n_rows, n_columns=n_columns))
-
-    def _watched(self, task: Task, bundle: Bundle, start: float) -> AbstractContextManager[None]:
-        """Emit events during a kernel call that takes long."""
-        if self.emit is None:
-            return nullcontext()
-        emit, (n_rows, n_columns), last = self.emit, _area(bundle), start
-
-        def watch(share: float) -> None:
-            nonlocal last
-            if perf_counter() - last > _BETWEEN_EVENTS:
-                last = perf_counter()
-                emit(TileAdvanced(task=task.index, start=start, n_rows=n_rows, n_columns=n_columns, share=share))
-
-        return watched_by(watch)
 
 
 def _trimmed(mask: Mask, rows: range, keys: range) -> range:
@@ -225,10 +201,6 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     if stop > len(rows):  # the last step is incomplete, so begin earlier
         return rows[-(stop - first) :]
     return rows[first : max(stop, first)]
-
-
-def _area(bundle: Bundle) -> tuple[int, int]:
-    return sum(len(strip.query) for strip in bundle.strips), sum(map(len, bundle.keys))
 
 
 def _rows_of(partial: Partial, bundle: Bundle) -> Iterator[Partial]:

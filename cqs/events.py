@@ -156,7 +156,7 @@ class TileAdvanced(Event):
     n_rows, n_columns : int
         Number of rows and columns of the call, for each of the task's heads.
     share : float
-        Approximate share of the call that is done, from 0 to 1.
+        Approximate share of the call's rows that are done, from 0 to 1.
     """
 
     n_rows: int

@@ -5,9 +5,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import count
 from math import prod
 from time import perf_counter
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from cqs.checks import check_listener
 from cqs.errors import OptionError
@@ -17,13 +18,15 @@ from cqs.schedule import Plan, Task
 from cqs.schedule.settings import head_block
 from cqs.units import format_count
 
-__all__ = ["Progress", "Report", "RunBar", "progress_bar", "reporting", "run_bar"]
+__all__ = ["Progress", "Report", "RunBar", "counting", "progress_bar", "reporting", "run_bar"]
 
 _MOST_COUNTED = 500  # tasks; the work of larger plans is estimated from a sample
 _SAMPLE = 16  # tasks
 _LABEL = "computing"
 _LEAST_SECONDS = 0.05  # seconds between updates of the bar
 _BETWEEN_LINES = 60.0  # seconds between lines in a log
+
+Result = TypeVar("Result")
 
 
 class Report(Protocol):
@@ -33,8 +36,11 @@ class Report(Protocol):
     def emit(self) -> Emit:
         """The function to call with events, if any."""
 
-    def start(self, plan: Plan, n_tasks: int | None = None) -> None:
-        """Note that a run starts, with all tasks of a plan or `n_tasks` of them."""
+    def start(self, plan: Plan, n_tasks: int | None = None, effort: float = 1.0) -> None:
+        """Note that a run starts, with all tasks of a plan or `n_tasks` of them.
+
+        It takes `effort` times the operations of attention for each pair.
+        """
 
     def __call__(self, done: int, total: int) -> None:
         """Note that `done` of `total` tasks are complete."""
@@ -51,7 +57,7 @@ class _FunctionReport:
     call: Callable[[int, int], None]
     emit: Emit
 
-    def start(self, plan: Plan, n_tasks: int | None = None) -> None:
+    def start(self, plan: Plan, n_tasks: int | None = None, effort: float = 1.0) -> None:
         """Do nothing."""
 
     def __call__(self, done: int, total: int) -> None:
@@ -89,6 +95,18 @@ def _reporting(progress: Progress, emit: Emit) -> Iterator[Report]:
         yield _FunctionReport(lambda done, total: None, emit)
 
 
+def counting(report: Report, n_tasks: int, accept: Callable[[Result], object]) -> Callable[[Result], None]:
+    """Return a function for any thread that passes the result of a task on, and then reports how many there were."""
+    lock, n_done = threading.RLock(), count(1)  # so that progress is reported in order
+
+    def counted(result: Result) -> None:
+        with lock:
+            accept(result)
+            report(next(n_done), n_tasks)
+
+    return counted
+
+
 class RunBar:
     """Progress bar that advances during kernel calls and shows tasks, rate and remaining time. Use `run_bar`.
 
@@ -110,10 +128,10 @@ class RunBar:
         self._partly: dict[int, int] = {}  # what is done of the current kernel call of each task
         self._started = self._shown = self._written = perf_counter()
 
-    def start(self, plan: Plan, n_tasks: int | None = None) -> None:
+    def start(self, plan: Plan, n_tasks: int | None = None, effort: float = 1.0) -> None:
         """Measure the work of the plan, and start the clock."""
         n_tasks = len(plan) if n_tasks is None else n_tasks
-        self._work = _Work.of(plan, n_tasks)
+        self._work = _Work.of(plan, n_tasks, effort)
         self._tasks = f"0/{n_tasks:,} tasks"
         self._done, self._resumed = 0, 0
         self._started = self._written = perf_counter()
@@ -177,7 +195,7 @@ class _Work:
     flops: int
 
     @classmethod
-    def of(cls, plan: Plan, n_tasks: int) -> "_Work":
+    def of(cls, plan: Plan, n_tasks: int, effort: float) -> "_Work":
         """Measure `n_tasks` tasks of a plan. For plans with many tasks, this is an estimate from a sample."""
         p, W = plan.problem, plan.workers
         chosen = range(W) if W <= _MOST_COUNTED else [(2 * i + 1) * W // (2 * _SAMPLE) for i in range(_SAMPLE)]
@@ -186,7 +204,7 @@ class _Work:
         is_counted = p.mask.hides_nothing or p.mask.has_edges  # else counting evaluates the mask for every pair
         flops = p.flops(p.n_pairs) if is_counted else 2 * total * (p.width + p.value_width)
         n = max(len(plan), 1)
-        return cls(plan, total * n_tasks // n, flops * n_tasks // n)
+        return cls(plan, total * n_tasks // n, round(effort * flops) * n_tasks // n)
 
     def of_call(self, event: TileDone | TileAdvanced) -> int:
         """Return the number of pairs of one kernel call."""
@@ -207,7 +225,7 @@ def _area(task: Task) -> int:
 
 @contextmanager
 def run_bar(*, is_lasting: bool = False, is_quiet: bool = False) -> Iterator[RunBar]:
-    """Show a bar for one call of `cqs.attention` on stderr inside the `with` block.
+    """Show a bar for one call on stderr inside the `with` block.
 
     If stderr is not a terminal, one line per minute is written instead.
 

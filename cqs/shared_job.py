@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Executor
-from itertools import count
 from typing import Literal, Never
 
 from cqs.api import JobPath
@@ -12,7 +11,7 @@ from cqs.engines import Engine
 from cqs.errors import OptionError, refuse_unknown
 from cqs.events import Emit
 from cqs.masks import Mask
-from cqs.progress import Progress, reporting
+from cqs.progress import Progress, counting, reporting
 from cqs.scores import ALiBi, Relative
 from cqs.sources import NOWHERE
 from cqs.types import Array, InputLike
@@ -105,8 +104,8 @@ def work(
     )  # fmt: skip
     with prepared as call, reported as report:
         assert call.job is not None
-        missing, done = call.job.missing(call.tasks), count(1)
+        missing = call.job.missing(call.tasks)
         report.start(call.plan, len(missing))
         worker = Worker.of(call.plan, call.source, call.scores, report.emit)
-        call.engine.run(call.plan, worker, lambda _: report(next(done), len(missing)), missing)
+        call.engine.run(call.plan, worker, counting(report, len(missing), lambda _: None), missing)
         return len(call.job.missing(range(len(call.plan))))

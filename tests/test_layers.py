@@ -24,7 +24,7 @@ LAYERS = (
     ("partial",),
     ("kernels",),
     ("sources",),
-    ("feeds",),
+    ("feeds", "kernel_events"),
     ("computation", "one_task"),
     ("worker",),
     ("sums", "in_order"),

@@ -10,9 +10,10 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.events import ResultLoaded, TileDone
-from cqs.masks import Predicate
+from cqs.events import ResultLoaded, TileAdvanced, TileDone
+from cqs.masks import KeyLengths, Predicate
 from cqs.progress import RunBar, reporting, run_bar
 from cqs.trace import Recorder
 
@@ -56,7 +57,7 @@ def test_a_bar_moves_within_a_task_that_streams_its_keys(row: Row, tmp_path: Pat
 def test_a_bar_moves_within_a_kernel_call(
     row: Row, kernel: str, mask: Predicate | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cqs.computation._BETWEEN_EVENTS", 0.0)
+    monkeypatch.setattr("cqs.kernel_events._BETWEEN_EVENTS", 0.0)
     monkeypatch.setattr("cqs.kernels.numba.kernel._MOST_WORK", 1)
     x = np.random.default_rng(0).standard_normal((4, 700, 16), dtype=np.float32)
     cqs.attention(x, x, x, workers=1, kernel=kernel, mask=mask, progress=RunBar(row, 0))
@@ -64,6 +65,57 @@ def test_a_bar_moves_within_a_kernel_call(
     assert len(set(completed)) >= 4
     assert completed == sorted(completed)
     assert completed[-1] == row.total
+
+
+def run_pass(name: str, x: np.ndarray, options: dict[str, Any], **reports: Any) -> None:
+    """Run one of the passes, of 4 query heads that share 2 key heads. `name` may end in that of a kernel."""
+    (kind, _, kernel), k = name.partition(" "), x[:, :2]
+    out, lse = cqs.attention(x, k, k, return_lse=True, **options)
+    if kind == "map":
+        cqs.attention_map(x, k, lse, **options, **reports)
+    elif kind == "gradients":
+        cqs.attention_backward(x, x, k, k, out, lse, kernel=kernel or "auto", **options, **reports)
+    else:
+        cqs.attention(x, k, k, kernel=kernel or "auto", **options, **reports)
+
+
+PASSES = ["attention", "attention numpy", "attention blockwise", "gradients", "gradients blockwise", "map"]
+VARIED = {"alike": {"is_causal": True}, "by entry": {"mask": KeyLengths([30, 9, 600])}}
+VARIED["by head"] = {"mask": Predicate(lambda b, h, q, k: k <= q + h)}
+
+
+@pytest.mark.parametrize("name", PASSES)
+@pytest.mark.parametrize("varied", VARIED)
+@pytest.mark.parametrize("n_tokens", [600, 1100])
+def test_every_row_is_counted_once(name: str, varied: str, n_tokens: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    x, counted = np.ones((3, 4, n_tokens, 4), np.float32), []
+    monkeypatch.setattr("cqs.kernel_events.watched_by", lambda _: cqs.backend.threads.watched_by(counted.append))
+    run_pass(name, x, {**VARIED[varied], "workers": 1, "engine": LocalEngine(3)}, on_event=Recorder())
+    assert sum(counted) == pytest.approx(3 * 4 * n_tokens)
+
+
+@pytest.mark.parametrize("name", ["gradients", "map"])
+def test_second_passes_report_as_attention_does(row: Row, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.kernel_events._BETWEEN_EVENTS", 0.0)
+    x, recorder, told = np.ones((1, 4, 700, 8), np.float32), Recorder(), []
+    run_pass(name, x, {"workers": 7}, progress=lambda *done_and_total: told.append(done_and_total))
+    assert told == [(n, 7) for n in range(1, 8)]
+    run_pass(name, x, {"workers": 7, "engine": LocalEngine(1)}, progress=RunBar(row, 0), on_event=recorder)
+    calls = [event for event in recorder.events if isinstance(event, TileDone)]
+    assert row.shown[-1]["completed"] == row.total == 4 * sum(call.n_rows * call.n_columns for call in calls)
+    assert any(isinstance(event, TileAdvanced) for event in recorder.events)
+    with pytest.raises(OptionError, match="`progress`"):
+        run_pass(name, x, {}, progress="yes")
+
+
+@pytest.mark.parametrize(("name", "rate"), [("attention", "1.28 M"), ("gradients", "3.20 M"), ("map", "640.00 k")])
+def test_rates_count_the_operations_of_each_pass(
+    row: Row, name: str, rate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bar = RunBar(row, 0)
+    monkeypatch.setattr("cqs.progress.perf_counter", lambda: float(row.total > 0))  # the run takes a second
+    run_pass(name, np.ones((1, 4, 100, 8), np.float32), {}, progress=bar)
+    assert row.shown[-1]["rate"] == f"{rate}FLOP/s"
 
 
 @pytest.mark.parametrize("strategy", ["cqs", "tiles", "ring", "tree"])

@@ -65,17 +65,16 @@ def raise_if_stopped() -> None:
         raise Stopped
 
 
-def watched_by(watch: Callable[[float], None] | None) -> AbstractContextManager[None]:
-    """Tell a function, from any thread, which share of the work is done that this thread shares out in the context."""
+def watched_by(watch: Callable[[float], None]) -> AbstractContextManager[None]:
+    """Call a function for each `advance` inside the context, also in threads that the work is shared with."""
     return _with_state("watch", watch)
 
 
-def advance(share: float) -> None:
-    """Tell the function of `watched_by`, if there is one, which share of the current work is done."""
-    queue: _Queue[Any] | None = getattr(_state, "queue", None)
-    watch = getattr(_state, "watch", None) or (queue and queue.watch)
-    if watch:
-        watch(share)
+def advance(n_rows: float) -> None:
+    """Tell the function of `watched_by`, if there is one, that so many more rows are done, counted over all heads."""
+    watch = getattr(_state, "watch", None)
+    if watch is not None:
+        watch(n_rows)
 
 
 class Workspace:
@@ -183,17 +182,16 @@ class Threads:
             space = self._spare.pop()
         except IndexError:
             space = Workspace()
-        previous = getattr(_state, "queue", None), getattr(_state, "stop", None)
-        _state.queue = queue
+        previous = getattr(_state, "queue", None), getattr(_state, "watch", None), getattr(_state, "stop", None)
+        _state.queue, _state.watch = queue, queue.watch
         try:
             for item in queue:
                 work(item, space)
-                advance(queue.share)
         except BaseException:
             queue.close()
             raise
         finally:
-            _state.queue, _state.stop = previous  # Ctrl-C can prevent `stopped_by` from resetting the second
+            _state.queue, _state.watch, _state.stop = previous  # Ctrl-C can keep `stopped_by` from resetting the last
             self._spare.append(space)
 
 
@@ -265,7 +263,7 @@ class _Queue(Iterator[Item], Generic[Item]):
     """An iterator that several threads may use at the same time."""
 
     def __init__(self, items: Sequence[Item]) -> None:
-        self._items, self._n_taken, self._n_items = iter(items), 0, len(items)
+        self._items = iter(items)
         self._lock = threading.Lock()
         self.watch: Callable[[float], None] | None = getattr(_state, "watch", None)
         self._stop: threading.Event | None = getattr(_state, "stop", None)
@@ -282,14 +280,7 @@ class _Queue(Iterator[Item], Generic[Item]):
         if self.is_off:
             raise Stopped
         with self._lock:
-            item = next(self._items)
-            self._n_taken += 1
-            return item
-
-    @property
-    def share(self) -> float:
-        """Share of the items that a thread has taken."""
-        return self._n_taken / self._n_items
+            return next(self._items)
 
     def close(self) -> None:
         with self._lock:

@@ -23,7 +23,7 @@ from cqs.backward.into import checked_into
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
-from cqs.checks import check_inputs, check_listener, check_names, check_places, true_or_false
+from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
@@ -31,6 +31,7 @@ from cqs.kernels.numba.modules import missing
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
+from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -49,6 +50,7 @@ class _Options(Options, total=False):
     score_mod: Callable[..., Array] | None
     dlse: Array | None
     into: Sequence[Array] | None
+    progress: Progress
 
 
 @overload
@@ -110,6 +112,7 @@ def attention_backward(
     strategy: str = "auto",
     return_dbias: bool = False,
     into: Sequence[Array] | None = None,
+    progress: Progress = None,
     on_event: Emit = None,
     **unknown: Never,
 ) -> Gradients | GradientsWithBias:
@@ -158,6 +161,8 @@ def attention_backward(
         Arrays that dq, dk and dv are written to, and that are returned: float32, or float64 for float64 inputs. They do
         not count towards `memory`, so memory maps allow gradients that are larger than the machine's memory. Their
         contents are undefined if the call fails. Not for inputs on a GPU.
+    progress : bool or callable, optional
+        As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks).
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`.
 
@@ -201,7 +206,7 @@ def attention_backward(
     True
     """
     refuse_unknown(attention_backward, unknown)
-    check_listener("on_event", on_event)
+    reported = reporting(progress, on_event)
     check_inputs(dout=dout, q=q, k=k, v=v, out=out)
     check_places(dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse)
     check_names(kernel=kernel, strategy=strategy)
@@ -244,10 +249,12 @@ def attention_backward(
         of_rows = {"lse": lse, "dlse": dlse, "rest": rest}
         rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
         source = GradientSource(problem, inputs, **opened, **rows)
-        worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, on_event, bias=shape)
         adder = GradientAdder(plan, like, bias if is_asked else None, sums)
+        report = stack.enter_context(reported)
+        report.start(plan, effort=2 + problem.width / (problem.width + problem.value_width))
+        worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, report.emit, bias=shape)
         run: Any = runner.run  # engines pass on whatever the worker returns
-        run(plan, worker, adder.add)
+        run(plan, worker, counting(report, len(plan), adder.add))
         gradients = adder.result()
         if scores is not None and scores.captured is not None:
             scores.captured.keep(adder.captured)

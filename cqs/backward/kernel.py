@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from cqs.backend.arrays import namespace_of
-from cqs.backend.threads import Workspace, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, raise_if_stopped
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
@@ -142,6 +142,7 @@ def differentiate(
             by_key *= scale
             _add(by_key, places, [g.k for g in gradients])
             _add(arrays.weighted("dv", weights.T, dout, lambda: sees().T), places, [g.v for g in gradients])
+        advance(len(block))
     return dq
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.backend.arrays import plain_arithmetic
-from cqs.backend.threads import Workspace, compute_threads, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.backward.heads import differentiate_heads, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.caching import lazy_property
@@ -334,6 +334,8 @@ class Call:
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
         )  # fmt: skip
+        if table.ends:
+            advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))
         return is_fit
 
     def _bias_sums(self, work: Workspace) -> Array | None:

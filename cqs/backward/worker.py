@@ -13,6 +13,7 @@ from cqs.backward.per_head import differentiate_per_head
 from cqs.backward.source import GradientSource
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
+from cqs.kernel_events import kernel_events
 from cqs.kernels import KeyChunk, Region
 from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
@@ -108,7 +109,7 @@ class GradientWorker:
             Bitwise identical for the same task. It takes about 2.5 times the operations of attention.
         """
         refuse_other_tasks(self.only, task)
-        with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
+        with task_events(task.index, self.emit, self.records) as (emit, events), plain_arithmetic():
             keys = {group: self.source.keys(group, task.heads) for group in task.key_groups}
             sums = {group: KeyChunk(*(self._zeros(x.shape, x) for x in chunk)) for group, chunk in keys.items()}
             queries: list[Array] = []
@@ -120,7 +121,7 @@ class GradientWorker:
                     of_bias.append(self._zeros(self.bias.part(bundle, task.heads), bundle_keys[0].k))
                 bias_sums = of_bias[-1] if of_bias else None
                 region = Region.of(bundle, self.problem.mask, scores)
-                queries += self._bundle(task, bundle, region, bundle_keys, bundle_sums, bias_sums, threads)
+                queries += self._bundle(task, bundle, region, bundle_keys, bundle_sums, bias_sums, threads, emit)
         of_keys = tuple(sums[group] for group in task.key_groups)
         captured = () if scores is None or scores.captured is None else tuple(scores.captured.total())
         return GradientResult(task, tuple(queries), of_keys, tuple(events), tuple(of_bias), captured)
@@ -138,20 +139,15 @@ class GradientWorker:
         sums: list[KeyChunk],
         bias_sums: Array | None,
         threads: int,
+        emit: Emit,
     ) -> Iterator[Array]:
         """Add the gradients of a bundle's keys and values to `sums`; yield those of the queries of each strip."""
-        dq = differentiate_per_head(
-            self.differentiate,
-            _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips]),
-            chunks,
-            sums,
-            scale=self.problem.scale,
-            region=region,
-            threads=threads,
-            block_bytes=self.grain.block_bytes,
-            heads=task.heads,
-            bias_sums=bias_sums,
-        )
+        rows = _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips])
+        with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
+            dq = differentiate_per_head(
+                self.differentiate, rows, chunks, sums, scale=self.problem.scale, region=region, threads=threads,
+                block_bytes=self.grain.block_bytes, heads=task.heads, bias_sums=bias_sums,
+            )  # fmt: skip
         ends = list(accumulate((len(strip.query) for strip in bundle.strips), initial=0))
         return (dq[..., start:stop, :] for start, stop in pairwise(ends))
 

@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 from functools import partial
+from math import prod
 
 from cqs.backend.arrays import concat_rows, dtype_of, namespace_of
-from cqs.backend.threads import raise_if_stopped
+from cqs.backend.threads import advance, raise_if_stopped
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.reference import softmax_parts
@@ -60,6 +61,7 @@ def attend(
             weights, sums = softmax_parts(xp, scores)
             out = weighted_sum(xp, weights, v[..., None, :, :], partial(region.visible, rows, pieces))
             merge_into(xp, [total], [Partial(out, *sums)])
+        advance(prod(q_rows.shape[:-1]))
     lse, rest = (x if x is None else xp.reshape(x, (*batch, H, T)) for x in (split.lse, split.rest))
     return Partial(xp.reshape(split.out, (*batch, H, T, E)), lse, rest)
 

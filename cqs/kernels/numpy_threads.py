@@ -14,7 +14,7 @@ from typing import Self
 
 import numpy as np
 
-from cqs.backend.threads import Workspace, compute_threads, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.blocks import column_blocks, in_chunks, row_blocks, shape_of_call, split_scale
 from cqs.kernels.contract import KeyChunk
@@ -171,6 +171,7 @@ class Call:
                     self._attend(rows, keys, parts, work)
                 else:  # no row sees any column
                     parts[1][...], parts[2][...], parts[3][...] = 0, -np.inf, 0
+                advance(prod(parts[0].shape[:-1]))
 
     def _attend(self, rows: range, keys: "_UnitKeys", arrays: Sequence[Floats], work: Workspace) -> None:
         """Compute a block of rows of a unit.

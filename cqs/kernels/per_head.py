@@ -7,7 +7,6 @@ from math import prod
 import numpy as np
 
 from cqs.backend.arrays import dtype_of, namespace_of
-from cqs.backend.threads import advance, watched_by
 from cqs.kernels.contract import Attend, KeyChunk
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.region import Region
@@ -52,16 +51,12 @@ def attend_per_head(
     G, E = chunks[0].v.shape[-3], chunks[0].v.shape[-1]
     result = Partial.empty(xp, (*batch, H, T, E), dtype_of(xp, DTYPES[dtype_name(q)].accumulator), q.device)
     separate_heads = range(H) if prod(region.lead[-1:]) > 1 else (None,)
-    n_calls, n_done = prod(batch) * len(separate_heads), 0
     for b in np.ndindex(*batch):
         for h in separate_heads:
             query_heads = slice(None) if h is None else slice(h, h + 1)
             kv_heads = slice(None) if h is None else slice(h // (H // G), h // (H // G) + 1)
             head_chunks = [KeyChunk(chunk.k[(*b, kv_heads, ...)], chunk.v[(*b, kv_heads, ...)]) for chunk in chunks]
-            with watched_by(None):  # the shares that it would tell are those of one call
-                part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at(head_in_problem(heads, b, h or 0)))
-            n_done += 1
-            advance(n_done / n_calls)
+            part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at(head_in_problem(heads, b, h or 0)))
             copy_into(result.at(*b, query_heads, ...), part)
             del part  # free it before the next one is computed
     return result

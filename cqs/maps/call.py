@@ -11,7 +11,7 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import hidden_from_checkpoints, untraced
-from cqs.checks import check_inputs, check_listener, check_names, check_places
+from cqs.checks import check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
@@ -21,6 +21,7 @@ from cqs.maps.budget import BinSizes, MapCandidate
 from cqs.maps.worker import MapWorker
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
+from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
@@ -51,6 +52,7 @@ def attention_map(
     sink_logits: Array | None = None,
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
+    progress: Progress = None,
     on_event: Emit = None,
     **unknown: Never,
 ) -> Array:
@@ -83,6 +85,9 @@ def attention_map(
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
         How the score matrix is cut into tasks. "ring" and "tree" take no `memory`.
+    progress : bool or callable, optional
+        As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks). If `lse` is
+        computed here, that has a bar of its own, and its tasks are not counted.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`.
 
@@ -119,7 +124,7 @@ def attention_map(
     ((4, 10, 10), True, 0.0)
     """
     refuse_unknown(attention_map, unknown)
-    check_listener("on_event", on_event)
+    reported = reporting(progress, on_event)
     check_inputs(q=q, k=k)
     check_places(q=q, k=k, lse=lse)
     check_names(strategy=strategy)
@@ -155,18 +160,20 @@ def attention_map(
             with budget_beside(memory, held, "to compute the log-sum-exps") as left:
                 cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if left is None else {"memory": left}
                 values = dummy_values(problem, like)
-                lse = cqs.api.attention(q, k, values, return_lse=True, **rule, **options, **cut)[1]
+                lse = cqs.api.attention(
+                    q, k, values, return_lse=True, progress=progress is True, **rule, **options, **cut
+                )[1]
         rest = None
         if is_coarse(lse):
             plan, held = planning(has_rest=True)
             with budget_beside(memory, held, "for the huge log-sum-exps") as left:
                 errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)
             rest = ArrayInput(errors[..., None])
-        adder = MapAdder(plan, bins)
-        of_rows = ArrayInput(lse[..., None])
-        worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, on_event, rest=rest)
+        adder, of_rows, report = MapAdder(plan, bins), ArrayInput(lse[..., None]), stack.enter_context(reported)
+        report.start(plan, effort=0.5)  # one of the two products
+        worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, report.emit, rest=rest)
         run: Any = runner.run  # engines pass on whatever the worker returns
-        run(plan, worker, adder.add)
+        run(plan, worker, counting(report, len(plan), adder.add))
         return hand_out(xp.asarray(adder.result(), device=like.device))
 
 

@@ -1,12 +1,13 @@
 """Sums of attention weights over bins of queries and keys, block by block, for any array-API library."""
 
 from collections.abc import Sequence
+from math import prod
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.arrays import namespace_of, on_host
-from cqs.backend.threads import Workspace, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, raise_if_stopped
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing
@@ -78,6 +79,7 @@ def sum_weights(
                 weights *= xp.exp(-rest[..., window, :])
             columns = np.concatenate([bins[1][piece.start : piece.stop] for piece in pieces])
             _add(xp, weights, bins[0][window], columns, sums)
+        advance(prod(scaled.shape[:-1]))
 
 
 def _add(xp: Namespace, weights: Array, rows: Integers, columns: Integers, sums: Sums) -> None:

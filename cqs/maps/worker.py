@@ -11,6 +11,7 @@ from cqs.backend.arrays import concat_rows, dtype_of, namespace_of, plain_arithm
 from cqs.backend.threads import Workspace, compute_threads
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
+from cqs.kernel_events import kernel_events
 from cqs.kernels import Region
 from cqs.maps.bins import Bins, distinct
 from cqs.maps.kernel import Sums, most_together, sum_weights
@@ -106,7 +107,7 @@ class MapWorker:
             Bitwise identical for the same task.
         """
         refuse_other_tasks(self.only, task)
-        with task_events(task.index, self.emit, self.records) as (_, events), plain_arithmetic():
+        with task_events(task.index, self.emit, self.records) as (emit, events), plain_arithmetic():
             bins = self.bins[0].numbers(_tokens(task.query_groups)), self.bins[1].numbers(_tokens(task.key_groups))
             rows, columns = (distinct(numbers)[0] for numbers in bins)
             p, heads = self.problem, task.heads
@@ -114,7 +115,8 @@ class MapWorker:
             lead = None if heads is None else heads.of_keys
             keys = {group: read_group("k", self.k, lead, group) for group in task.key_groups}
             for bundle in task.bundles:
-                self._bundle(bundle, heads, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
+                with kernel_events(emit, task, bundle, sums.shape[:-2]):
+                    self._bundle(bundle, heads, [keys[group] for group in bundle.keys], (rows, columns), sums, threads)
         return MapResult(task, rows, columns, sums, tuple(events))
 
     def for_task(self, task: Task) -> Self:

@@ -294,7 +294,7 @@ class _Call:
         is_left = np.zeros(n, bool)
         while round_.turn[0] < n:
             self._loop(round_, is_left, work)
-            advance(min(rounds.n_taken / (len(self.cut.heads) * len(self.cut.blocks)), 1))
+            advance(rounds.newly_taken() * self.result.lse.size / (len(self.cut.heads) * len(self.cut.blocks)))
         if np.count_nonzero(is_left):  # faster than `any`
             work.clear()
             for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):

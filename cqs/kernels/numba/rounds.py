@@ -75,23 +75,29 @@ class Rounds:
         self._rounds = rounds
         self._lock = threading.Lock()
         self._current: Round | None = None
-        self._n_before = 0.0
+        self._n_before = self._n_told = 0.0
         self.is_closed = False
 
     @property
-    def n_taken(self) -> float:
+    def _n_taken(self) -> float:
         """Number of items that threads have taken, each counted with its `share`."""
         current = self._current
         if current is None:
             return self._n_before
         return self._n_before + current.share * min(int(current.turn[0]), len(current.items))
 
+    def newly_taken(self) -> float:
+        """Return how many items threads have taken since this was last asked."""
+        with self._lock:
+            n_told, self._n_told = self._n_told, self._n_taken
+            return self._n_told - n_told
+
     def after(self, last: Round | Alone | None) -> Round | Alone | None:
         """Return what a thread does next, when nothing is left of `last`; None if everything is done."""
         with self._lock:
             if self._current is not None and self._current is not last:
                 return self._current
-            self._n_before, self._current = self.n_taken, None
+            self._n_before, self._current = self._n_taken, None
             raise_if_stopped()
             next_round = next(self._rounds, None)
             if isinstance(next_round, Round):

@@ -109,3 +109,10 @@ class Tables(NamedTuple):
     hidden: Booleans
     begins: bool
     ends: bool
+
+    def n_rows(self, runs: Integers) -> Integers:
+        """Return the rows of runs of blocks, `(n,)`, given the first block of each and the one after its last."""
+        rows_before = np.zeros(len(self.blocks) + 1, np.int64)
+        (self.blocks[:, 1] - self.blocks[:, 0]).cumsum(out=rows_before[1:])
+        n_rows: Integers = rows_before[runs[:, 1]] - rows_before[runs[:, 0]]
+        return n_rows
