@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -72,21 +73,19 @@ def choose_place(
     if chosen:
         xp = chosen[0].xp
     chosen_kernel, passed_over = choose_kernel(kernel, Request(xp, problem, options.changes_scores, tuple(chosen)))
-    setting = replace(options, kernel=chosen_kernel.name, passed_over=passed_over)
+    setting = partial(replace, options, kernel=chosen_kernel.name, passed_over=passed_over)
     if chosen:
         names = numbered(device.name for device in chosen)
         if memory is None:
             memory = int(min(device.free_bytes() for device in chosen) * _SHARE_OF_FREE)
-        on_devices = replace(
-            setting, threads=1, in_flight=1, is_staged=True, devices=names, read_bytes=target.write_bytes
-        )
+        on_devices = setting(threads=1, in_flight=1, is_staged=True, devices=names, read_bytes=target.write_bytes)
         return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory)
     runner, is_staged = default_engine if engine is None else as_engine(engine), source.is_staged
     at_once = concurrency(runner, like, needs_little=memory is not None or is_staged)
     read_bytes = source.read_bytes + target.write_bytes
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
-    in_place = replace(
-        setting, **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
+    in_place = setting(
+        **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
         query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
         has_strided_keys=_is_strided(source.k) or _is_strided(source.v),
     )  # fmt: skip
