@@ -15,6 +15,7 @@ import cqs
 import cqs.backward.heads
 from cqs.backend.threads import Threads, compute_threads
 from cqs.engines import ExecutorEngine, LocalEngine
+from cqs.kernels import numpy_threads
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting, Task
 from cqs.schedule.teams import stages
@@ -232,3 +233,19 @@ def test_bits_of_short_calls_and_of_given_workers_do_not_depend_on_threads(worke
 def test_no_queries_need_no_blocks() -> None:
     k = ones(8, 1 << 16)
     assert cqs.plan(ones(8, 0), k, k, workers=2, memory="1 GiB", engine=LocalEngine(8)).workers == 2
+
+
+@pytest.mark.parametrize("kernel", ["auto", "numpy"])
+def test_the_longest_blocks_of_a_causal_call_come_first(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else other threads would wait for them at the end. The rows need several tables of the compiled kernel."""
+    x = np.ones((1, 9000, 1), np.float32)
+    plan, begun = cqs.plan(x, x, x, is_causal=True, kernel=kernel, workers=1), list[int]()
+    monkeypatch.setattr(numpy_threads.Call, "run", lambda _, unit, *__: begun.append(unit.blocks[0].start))
+    monkeypatch.setattr(
+        "cqs.kernels.numba.kernel._Call._attend",
+        lambda _, round_, *__: begun.extend(round_.table.blocks[round_.items[:, 4], 0].tolist()),
+    )
+    cqs.Worker.of(plan, cqs.ArraySource(x, x, x)).run(plan.task(0))
+    assert len(begun) > 8
+    assert sorted(begun[:2]) == sorted(begun)[-2:]  # the very last block may have fewer rows
+    assert begun[2:] == sorted(begun[2:], reverse=True)

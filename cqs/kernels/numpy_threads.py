@@ -152,6 +152,7 @@ class Call:
         if self.are_keys_joined:  # once per unit, so units are as large as possible with enough of them for all threads
             n_parts = 1 if n_threads == 1 else -(-LEAST_UNITS // (len(heads) * prod(batch)))
         parts = [self.blocks[cut.start : cut.stop] for cut in even_cuts(n_blocks, max(n_blocks // n_parts, 1))]
+        parts.reverse()  # later queries usually see more, and at the end threads wait for the last unit
         return [Unit(b, g, r, part) for b in np.ndindex(*batch) for (g, r), part in itertools.product(heads, parts)]
 
     @property

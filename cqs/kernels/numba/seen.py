@@ -100,18 +100,23 @@ class BlockTables:
         """Number of rows that may be analysed together."""
         return max(self.most_bytes // (SPAN_BYTES * max(len(self.sizes), 1)), 1)
 
-    def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
-        """Do what `of` does, by asking the mask about as many rows at a time as memory allows."""
+    def in_groups(self, blocks: Sequence[range]) -> Iterator[list[range]]:
+        """Yield consecutive blocks with as many rows as the mask can be asked about at a time."""
         together: list[range] = []
         n_rows, most = 0, self._most_rows
         n_segments = segments_of_step(self.region)  # each takes as much memory as a row
         for rows in blocks:
             n_rows += len(rows) + n_segments
             if together and n_rows > most:
-                yield from self._of_some(together)
+                yield together
                 together, n_rows = [], len(rows) + n_segments
             together.append(rows)
         if together:
+            yield together
+
+    def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
+        """Do what `of` does, by asking the mask about the rows."""
+        for together in self.in_groups(blocks):
             yield from self._of_some(together)
 
     def _of_some(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
