@@ -113,10 +113,11 @@ def test_files_and_an_executor(tmp_path: Path) -> None:
         assert_close(cqs.attention_backward(*paths, lse, bias=bias, engine=engine), expected(*arrays)[:3])
 
 
+@pytest.mark.parametrize("n", [500, pytest.param(1000, marks=pytest.mark.slow)])  # 1,251 and 5,502 tasks
 @pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(300)])
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_the_smallest_budget_holds(kernel: str, mask: Any) -> None:
-    dout, q, k, v, bias = padded(n=1000)
+def test_the_smallest_budget_holds(kernel: str, mask: Any, n: int) -> None:
+    dout, q, k, v, bias = padded(n=n)
     arguments = dout, q, k, v, *cqs.attention(q, k, v, bias=bias, mask=mask, return_lse=True)
     options: dict[str, Any] = {"bias": bias, "mask": mask, "kernel": kernel}
     wanted = cqs.attention_backward(*arguments, **options)
