@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import numpy as np
 import pytest
 
 import cqs
@@ -110,6 +111,22 @@ def test_bounds_of_texts_add_to_a_mask(kind: str) -> None:
     expected = torch.nn.functional.scaled_dot_product_attention(q, k, v, seen)
     found = attend(q, k, v, causal_mask(kind), **bounds_of([0, 3, T], [0, 8, S]))
     assert_same_with_gradients(found, expected, inputs)
+
+
+@pytest.mark.parametrize("kind", [list, tuple, np.array])
+def test_bounds_need_not_be_tensors(kind: Any) -> None:
+    q, k, v = random(*[(1, H, T, 8)] * 3)
+    seen = torch.block_diag(torch.ones(3, 3), torch.ones(4, 4)).tril().bool()
+    found = attend(q, k, v, None, cu_seq_lens_q=kind([0, 3, T]), cu_seq_lens_k=kind([0, 3, T]))
+    torch.testing.assert_close(found, torch.nn.functional.scaled_dot_product_attention(q, k, v, seen))
+
+
+@pytest.mark.parametrize("other", [None, [[0, T]], [0.0, T], {"full_attention": [0, T]}])
+@pytest.mark.parametrize("name", ["cu_seq_lens_q", "cu_seq_lens_k"])
+def test_both_bounds_must_be_whole_numbers(name: str, other: Any) -> None:
+    (q,) = random((1, H, T, 8))
+    with pytest.raises(OptionError, match=f"`{name}` must be whole numbers"):
+        attend(q, q, q, None, **bounds_of([0, 3, T], [0, 3, T]) | {name: other})
 
 
 def test_bounds_of_other_tokens_are_meant_for_other_layers() -> None:

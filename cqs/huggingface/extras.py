@@ -7,6 +7,7 @@ import numpy as np
 
 from cqs.backend.arrays import is_tensor
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.checks import as_index
 from cqs.errors import OptionError
 from cqs.masks import Documents
 from cqs.types import Array
@@ -54,10 +55,10 @@ def texts_of(extras: dict[str, Any], query: Array, key: Array) -> Documents | No
 
     Bounds of another number of tokens are meant for other layers: a model may pass them on to its encoder of images.
     """
-    if not all(is_tensor(extras.get(name)) for name in _BOUNDS):
+    if all(extras.get(name) is None for name in _BOUNDS):
         return None
     (B, _, T, _), S = query.shape, key.shape[-2]
-    of_queries, of_keys = (extras[name].tolist() for name in _BOUNDS)
+    of_queries, of_keys = (_bounds(name, extras.get(name)) for name in _BOUNDS)
     if of_queries[-1:] != [B * T]:
         return None
     lengths = np.diff(of_queries), np.diff(of_keys)
@@ -67,6 +68,15 @@ def texts_of(extras: dict[str, Any], query: Array, key: Array) -> Documents | No
         remedy = f"leave out the cache; or if texts may see each other, `register(ignore={list(_BOUNDS)})`"
         raise OptionError.of("cu_seq_lens_k", rule, f"{np.array(of_keys)} for a batch of {B}", remedy)
     return Documents(*lengths)
+
+
+def _bounds(name: str, given: Any) -> list[int]:
+    """Return the bounds of texts as a list, from a tensor, an array or a sequence."""
+    bounds = given.tolist() if hasattr(given, "tolist") else given
+    if not isinstance(bounds, list | tuple) or any(as_index(x) is None for x in bounds):
+        remedy = f"give both {' and '.join(_BOUNDS)}, as in `[0, 3, 8]` for texts of 3 and 5 tokens"
+        raise OptionError.of(name, "be whole numbers along one axis if texts are packed", repr(given), remedy)
+    return list(bounds)
 
 
 def selection_of(indices: Array, n_keys: int) -> Array:
