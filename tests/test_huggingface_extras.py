@@ -134,6 +134,14 @@ def test_bounds_of_other_tokens_are_meant_for_other_layers() -> None:
     assert attend(q, k, v, CAUSAL, **bounds_of([0, 3, 30], [0, 3, 30])).equal(attend(q, k, v, CAUSAL))
 
 
+@pytest.mark.parametrize("bounds", [[0, 3, 5], [3, 4]], ids=["without the padding", "lengths"])
+def test_bounds_must_cover_the_tokens_of_a_text_model(bounds: list[int]) -> None:
+    cqs.huggingface.register()
+    model = model_of("mistral", UNGROUPED)
+    with pytest.raises(OptionError, match="`cu_seq_lens_q` must end at the 7 tokens"):
+        output(model, {"input_ids": torch.arange(T)[None], **bounds_of(bounds, bounds)}, "cqs")
+
+
 @pytest.mark.parametrize("keys", [[0, 3, T], [0, S], [1, 3, S], [0, S + 1, S]])
 def test_bounds_that_do_not_fit_the_keys_are_refused(keys: list[int]) -> None:
     q, k, v = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))

@@ -109,8 +109,8 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         if mask is None and (getattr(module, "is_causal", True) if is_causal is None else is_causal):
             mask = Causal() if T > 1 and type(module).__name__ not in _NOT_CAUSAL else None
         mask, bias = _mask_and_bias(mask, position_bias)
-        if (texts := texts_of(extras, query, key)) is not None:  # `transformers` leaves them out if there is a cache
-            mask = _both(mask, texts)
+        if (texts := texts_of(module, extras, query, key)) is not None:
+            mask = _both(mask, texts)  # `transformers` leaves them out if there is a cache
         if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)

@@ -50,17 +50,21 @@ def _is_known(name: str, x: Array, query: Array) -> bool:
     return name == "sinks" and tuple(x.shape) == (B, H, T, 1)
 
 
-def texts_of(extras: dict[str, Any], query: Array, key: Array) -> Documents | None:
+def texts_of(module: Any, extras: dict[str, Any], query: Array, key: Array) -> Documents | None:
     """Return the mask of packed texts whose bounds are given as for FlashAttention, if they are those of these queries.
 
-    Bounds of another number of tokens are meant for other layers: a model may pass them on to its encoder of images.
+    A model may pass them on to its encoder of images, too. So a layer without a vocabulary ignores those that do not
+    end at its number of tokens.
     """
     if all(extras.get(name) is None for name in _BOUNDS):
         return None
     (B, _, T, _), S = query.shape, key.shape[-2]
     of_queries, of_keys = (_bounds(name, extras.get(name)) for name in _BOUNDS)
     if of_queries[-1:] != [B * T]:
-        return None
+        if not hasattr(getattr(module, "config", None), "vocab_size"):
+            return None
+        remedy = f"count padding as a text; or if texts may see each other, `register(ignore={list(_BOUNDS)})`"
+        raise OptionError.of("cu_seq_lens_q", f"end at the {B * T} tokens of the batch", np.array(of_queries), remedy)
     lengths = np.diff(of_queries), np.diff(of_keys)
     are_in_order = of_queries[:1] == of_keys[:1] == [0] and all((n >= 0).all() for n in lengths)
     if B != 1 or len(of_keys) != len(of_queries) or of_keys[-1] != S or not are_in_order:
