@@ -43,3 +43,14 @@ def test_a_model_that_reads_its_mask_as_booleans_gets_booleans(n_frames: int) ->
     is_speech = torch.arange(n_frames) < torch.tensor([[n_frames], [n_frames - 16]])
     given = {"input_features": torch.randn(2, n_frames, 16), "attention_mask": is_speech}
     assert_same(model, given, "sdpa")  # "eager" sees just the keys that it should not
+
+
+def test_windows_hold_in_a_model_that_makes_no_mask_without_padding() -> None:
+    moonshine = pytest.importorskip("transformers.models.moonshine_streaming.modeling_moonshine_streaming")
+    cqs.huggingface.register()
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2}
+    config = moonshine.MoonshineStreamingEncoderConfig(**sizes, sliding_windows=[[4, 2], [3, 0]], initializer_range=0.3)
+    torch.manual_seed(0)
+    model, sound = moonshine.MoonshineStreamingEncoder(config).eval(), torch.randn(2, 4800)
+    expected = output(model, {"input_values": sound, "attention_mask": torch.ones(2, 4800)}, "eager")
+    torch.testing.assert_close(output(model, {"input_values": sound}, "cqs"), expected, rtol=1e-4, atol=1e-5)

@@ -15,7 +15,7 @@ from cqs.errors import BackendError, DTypeError, OptionError
 from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of
-from cqs.masks import And, Causal, Mask
+from cqs.masks import And, Causal, Mask, SlidingWindow
 from cqs.schedule import Scheduler
 from cqs.types import Array
 
@@ -106,8 +106,8 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         check_extras(module, query, extras)
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)
-        if mask is None and (getattr(module, "is_causal", True) if is_causal is None else is_causal):
-            mask = Causal() if T > 1 and type(module).__name__ not in _NOT_CAUSAL else None
+        if mask is None:
+            mask = _implied_mask(module, T, S, is_causal, extras.get("sliding_window"))
         mask, bias = _mask_and_bias(mask, position_bias)
         if (texts := texts_of(module, extras, query, key)) is not None:
             mask = _both(mask, texts)  # `transformers` leaves them out if there is a cache
@@ -132,6 +132,16 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         return out.transpose(1, 2).contiguous(), None
 
     return attention
+
+
+def _implied_mask(module: Any, T: int, S: int, is_causal: bool | None, window: Any) -> Mask | Array | None:
+    """Return the mask of a layer that gets none, given the `sliding_window` that it passes for FlashAttention.
+
+    A pair is the number of keys on either side. One number need not mean a window: DiffusionGemma sees all its cache.
+    """
+    mask = SlidingWindow(*window) if isinstance(window, tuple) and T == S else None
+    is_causal = getattr(module, "is_causal", True) if is_causal is None else is_causal
+    return _both(mask, Causal()) if is_causal and T > 1 and type(module).__name__ not in _NOT_CAUSAL else mask
 
 
 def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask | Array | None, Array | None]:
