@@ -38,9 +38,10 @@ _EPILOG = """\
 Arrays are (..., heads, tokens, width), of bfloat16, float16, float32 or
 float64; keys may have fewer heads than queries. Inputs are .npy files or Zarr
 arrays, of which only what a task needs is read; or one .npz, which is loaded,
-or one .safetensors file, which is mapped into memory. The output, .npy or
-.zarr, appears under its name only when it is complete: until then, and after
-Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted.
+or one .safetensors file, which is mapped into memory. Only its arrays q, k and
+v are read: give a mask or a bias by its option. The output, .npy or .zarr,
+appears under its name only when it is complete: until then, and after Ctrl-C,
+it is OUT.unfinished, which is of no use and may be deleted.
 With --job the same command resumes where it was interrupted; with --tasks as
 well it computes only those, as one of several machines, and writes no output:
 that does the run without --tasks. `cqs job DIR` says how far a job has come.
