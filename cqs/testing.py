@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypedDict, Unpack
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -24,22 +24,27 @@ __all__ = ["ULPS", "assert_exact", "assert_exact_gradients", "reference_attentio
 _GRADIENTS = ("dq", "dk", "dv", "dbias")
 
 
-class _Options(TypedDict, total=False):
-    scale: float | None
-    mask: Mask | Array | None
-    is_causal: bool
-    softcap: float | None
-    bias: Floats | ALiBi | Relative | None
-    score_mod: Callable[..., Floats] | None
-    sink_logits: Floats | None
-
-
-def reference_attention(q: Floats, k: Floats, v: Floats, **options: Unpack[_Options]) -> tuple[Floats, Floats]:
+def reference_attention(
+    q: Floats,
+    k: Floats,
+    v: Floats,
+    *,
+    scale: float | None = None,
+    mask: Mask | Array | None = None,
+    is_causal: bool = False,
+    softcap: float | None = None,
+    bias: Floats | ALiBi | Relative | None = None,
+    score_mod: Callable[..., Floats] | None = None,
+    sink_logits: Floats | None = None,
+) -> tuple[Floats, Floats]:
     """Return the output and log-sum-exp of the plain formula in float64, for inputs of any dtype and library.
 
     It takes the masks and scores that `assert_exact` takes, and all scores of a call may be in memory at once.
     """
-    problem, rows = _problem_and_rows(q, k, v, **options)
+    problem, rows = _problem_and_rows(
+        q, k, v, scale=scale, mask=mask, is_causal=is_causal, softcap=softcap, bias=bias, score_mod=score_mod,
+        sink_logits=sink_logits,
+    )  # fmt: skip
     out, lse, _ = rows.exact()
     return out.reshape(problem.out_shape).astype(np.float64), lse.reshape(problem.lse_shape).astype(np.float64)
 

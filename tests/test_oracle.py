@@ -256,3 +256,9 @@ def test_an_output_cannot_hide_wrong_numbers_under_a_mask_of_its_own(check) -> N
     x = np.ones((1, 4, 2))
     with pytest.raises(BackendError, match="`out` must"):
         check(np.ma.masked_invalid(x * [1, np.nan]), x, x, x)
+
+
+def test_the_reference_is_named_if_an_option_is_unknown() -> None:
+    x = np.ones((1, 4, 2))
+    with pytest.raises(TypeError, match=r"reference_attention\(\) got an unexpected keyword argument 'causal'"):
+        reference_attention(x, x, x, causal=True)
