@@ -132,8 +132,11 @@ _ELSEWHERE = {
 }
 
 
-def refuse_unknown(function: Callable[..., Any], unknown: Mapping[str, object]) -> None:
-    """Refuse options that a function does not have, and suggest the one that was probably meant."""
+def refuse_unknown(function: Callable[..., Any], unknown: Mapping[str, object], prefix: str = "") -> None:
+    """Refuse options that a function does not have, and suggest the one that was probably meant.
+
+    `prefix` goes before the name of a function that has namesakes with other options.
+    """
     import difflib  # slow to import
 
     for name in unknown:
@@ -145,5 +148,5 @@ def refuse_unknown(function: Callable[..., Any], unknown: Mapping[str, object]) 
         if name == "attn_mask" and "float" in str(getattr(value, "dtype", "")) and not is_causal_bias:
             meant = "numbers that are added to scores are called `bias` here"
         remedy = f"{meant}{' ' if meant.endswith('?') else '. '}" if meant else ""
-        rule, got = f"be an option of `{function.__name__}`", reprlib.repr(value)
+        rule, got = f"be an option of `{prefix}{function.__name__}`", reprlib.repr(value)
         raise UnknownOptionError.of(name, rule, got, f"{remedy}Options are {', '.join(options)}")

@@ -91,7 +91,7 @@ def attention(
     inputs to main memory and the results back. Gradients are computed by `cqs.attention_backward`. Second derivatives
     and forward-mode differentiation (`jax.jvp`) are not supported.
     """
-    refuse_unknown(attention, unknown)
+    refuse_unknown(attention, unknown, "cqs.jax.")
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     q, k, v, mask, numbers, sink_logits = map(_unwrapped, (q, k, v, mask, numbers_of(bias), sink_logits))
     for name, x in (("q", q), ("k", k), ("v", v)):

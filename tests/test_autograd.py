@@ -339,3 +339,9 @@ def test_the_model_of_a_predicate_is_not_copied_with_the_arrays_of_a_mask() -> N
     outputs = attention(x, x, x, mask=Predicate(layer.sees) & seen), attention(x, x, x, is_causal=True)
     seen[:, 1:] = False
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), x) for out in outputs))
+
+
+def test_an_option_that_only_plain_attention_has_is_refused_by_the_full_name() -> None:
+    q = torch.ones(1, 4, 2)
+    with pytest.raises(OptionError, match=r"`kernel` must be an option of `cqs\.autograd\.attention`"):
+        cqs.autograd.attention(q, q, q, kernel="numpy")

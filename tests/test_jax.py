@@ -331,7 +331,7 @@ def test_it_is_called_layer_after_layer(arrays: Arrays) -> None:
         ({"bias": np.zeros((T, S), int)}, DTypeError, "`bias` must have one of the types"),
         ({"sink_logits": np.zeros(4, int)}, DTypeError, "`sink_logits` must have one of the types"),
         ({"is_causal": True, "mask": SlidingWindow(3)}, OptionError, "`mask` must be left out"),
-        ({"causal": True}, OptionError, "it is called `is_causal` here"),
+        ({"causal": True}, OptionError, "option of `cqs.jax.attention`, got True; it is called `is_causal` here"),
     ],
 )
 def test_options_are_refused_when_it_is_traced(

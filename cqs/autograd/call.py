@@ -122,7 +122,7 @@ def attention(
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
     """
-    refuse_unknown(attention, unknown)
+    refuse_unknown(attention, unknown, "cqs.autograd.")
     for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
         if not is_tensor(x):
             remedy = "for other libraries there is `cqs.attention_backward`"
