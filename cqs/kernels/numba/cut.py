@@ -173,7 +173,7 @@ class CallCut:
         if not self.variation.tabled.mask.has_edges:
             most = min(most, max(len(self.blocks) // (_TABLES_A_THREAD * n_threads), 1))
         by_table = [self.blocks[n : n + most] for n in range(0, len(self.blocks), most)]
-        if not self.shape.is_masked:
+        if not self.variation.tabled.is_masked:
             return by_table
         # start with the later queries, which usually see more: at the end, threads wait for the last block
         return [group for blocks in by_table for group in self.tables.in_groups(blocks)][::-1]
