@@ -1,5 +1,6 @@
 """Tensors that layers of transformers pass beside the mask: selected keys, sinks, and the bounds of packed texts."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,9 +21,11 @@ B, H, T, S = 2, 4, 7, 12
 CAUSAL = torch.arange(S) <= torch.arange(S - T, S)[:, None]
 
 
-def attend(*arguments: Any, **extras: Any) -> Any:
+def attend(*arguments: Any, has_vocabulary: bool = True, **extras: Any) -> Any:
     cqs.huggingface.register()
-    return transformers.AttentionInterface()["cqs"](torch.nn.Module(), *arguments, **extras)[0].transpose(1, 2)
+    layer = torch.nn.Module()
+    layer.config = SimpleNamespace(vocab_size=100) if has_vocabulary else SimpleNamespace()
+    return transformers.AttentionInterface()["cqs"](layer, *arguments, **extras)[0].transpose(1, 2)
 
 
 def random(*shapes: tuple[int, ...]) -> list[Any]:
@@ -129,23 +132,38 @@ def test_both_bounds_must_be_whole_numbers(name: str, other: Any) -> None:
         attend(q, q, q, None, **bounds_of([0, 3, T], [0, 3, T]) | {name: other})
 
 
-def test_bounds_of_other_tokens_are_meant_for_other_layers() -> None:
-    q, k, v = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))
-    assert attend(q, k, v, CAUSAL, **bounds_of([0, 3, 30], [0, 3, 30])).equal(attend(q, k, v, CAUSAL))
+def test_bounds_count_through_all_rows_of_a_batch() -> None:
+    q, k, v = inputs = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8))
+    rows = torch.block_diag(torch.ones(3, 8), torch.ones(4, 4)), torch.ones(T, S)
+    expected = torch.nn.functional.scaled_dot_product_attention(q, k, v, CAUSAL & torch.stack(rows)[:, None].bool())
+    found = attend(q, k, v, causal_mask("rule"), **bounds_of([0, 3, T, B * T], [0, 8, S, B * S]))
+    assert_same_with_gradients(found, expected, inputs)
+    with pytest.raises(OptionError, match="a bound at the end of each row of 7 tokens"):
+        attend(q, k, v, CAUSAL, **bounds_of([0, 3, B * T], [0, 8, B * S]))
+
+
+@pytest.mark.parametrize("n_tokens", [30, T])
+@pytest.mark.parametrize("has_vocabulary", [True, False])
+def test_bounds_do_not_cut_images(has_vocabulary: bool, n_tokens: int) -> None:
+    """LLaVA passes them on to CLIP. Encoders have no mask or no vocabulary, and may have as many tokens by chance."""
+    (x,), bounds = random((1, H, T, 8)), [0, 3, n_tokens]
+    mask = None if has_vocabulary else torch.ones(T, T, dtype=torch.bool)
+    found = attend(x, x, x, mask, is_causal=False, has_vocabulary=has_vocabulary, **bounds_of(bounds, bounds))
+    torch.testing.assert_close(found, torch.nn.functional.scaled_dot_product_attention(x, x, x))
 
 
 @pytest.mark.parametrize("bounds", [[0, 3, 5], [3, 4]], ids=["without the padding", "lengths"])
 def test_bounds_must_cover_the_tokens_of_a_text_model(bounds: list[int]) -> None:
     cqs.huggingface.register()
     model = model_of("mistral", UNGROUPED)
-    with pytest.raises(OptionError, match="`cu_seq_lens_q` must end at the 7 tokens"):
+    with pytest.raises(OptionError, match="`cu_seq_lens_q` must rise from 0 to 7"):
         output(model, {"input_ids": torch.arange(T)[None], **bounds_of(bounds, bounds)}, "cqs")
 
 
 @pytest.mark.parametrize("keys", [[0, 3, T], [0, S], [1, 3, S], [0, S + 1, S]])
 def test_bounds_that_do_not_fit_the_keys_are_refused(keys: list[int]) -> None:
     q, k, v = random((1, H, T, 8), (1, H, S, 8), (1, H, S, 8))
-    with pytest.raises(OptionError, match="`cu_seq_lens_k` must rise from 0 to the 12 keys"):
+    with pytest.raises(OptionError, match="`cu_seq_lens_k` must rise from 0 to 12"):
         attend(q, k, v, CAUSAL, **bounds_of([0, 3, T], keys))
 
 

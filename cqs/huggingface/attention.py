@@ -108,9 +108,10 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         mask = carried(attention_mask, T, S)
         if mask is None:
             mask = _implied_mask(module, T, S, is_causal, extras.get("sliding_window"))
+        texts = None if mask is None else texts_of(module, extras, query, key)  # layers for texts always have a mask
         mask, bias = _mask_and_bias(mask, position_bias)
-        if (texts := texts_of(module, extras, query, key)) is not None:
-            mask = _both(mask, texts)  # `transformers` leaves them out if there is a cache
+        if texts is not None:  # `transformers` leaves them out if there is a cache
+            mask = _both(mask, texts)
         if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)

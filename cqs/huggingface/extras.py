@@ -1,6 +1,8 @@
 """Further tensors that layers pass to attention: some change it, most do not, and unknown ones are refused."""
 
+from bisect import bisect_right
 from collections.abc import Collection
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -51,27 +53,34 @@ def _is_known(name: str, x: Array, query: Array) -> bool:
 
 
 def texts_of(module: Any, extras: dict[str, Any], query: Array, key: Array) -> Documents | None:
-    """Return the mask of packed texts whose bounds are given as for FlashAttention, if they are those of these queries.
+    """Return the mask of packed texts whose bounds are given as for FlashAttention: counted through all rows.
 
-    A model may pass them on to its encoder of images, too. So a layer without a vocabulary ignores those that do not
-    end at its number of tokens.
+    A model may pass them on to its encoder of images, too. So a layer without a vocabulary ignores them.
     """
-    if all(extras.get(name) is None for name in _BOUNDS):
+    if all(extras.get(name) is None for name in _BOUNDS) or not hasattr(getattr(module, "config", None), "vocab_size"):
         return None
     (B, _, T, _), S = query.shape, key.shape[-2]
     of_queries, of_keys = (_bounds(name, extras.get(name)) for name in _BOUNDS)
-    if of_queries[-1:] != [B * T]:
-        if not hasattr(getattr(module, "config", None), "vocab_size"):
-            return None
-        remedy = f"count padding as a text; or if texts may see each other, `register(ignore={list(_BOUNDS)})`"
-        raise OptionError.of("cu_seq_lens_q", f"end at the {B * T} tokens of the batch", np.array(of_queries), remedy)
-    lengths = np.diff(of_queries), np.diff(of_keys)
-    are_in_order = of_queries[:1] == of_keys[:1] == [0] and all((n >= 0).all() for n in lengths)
-    if B != 1 or len(of_keys) != len(of_queries) or of_keys[-1] != S or not are_in_order:
-        rule = f"rise from 0 to the {S} keys of a batch of one row, with as many bounds as `cu_seq_lens_q`"
-        remedy = f"leave out the cache; or if texts may see each other, `register(ignore={list(_BOUNDS)})`"
-        raise OptionError.of("cu_seq_lens_k", rule, f"{np.array(of_keys)} for a batch of {B}", remedy)
-    return Documents(*lengths)
+    if not _covers(of_queries, B, T):
+        raise _refusal("cu_seq_lens_q", of_queries, B, T, "count padding as a text")
+    of_rows = [0, *(bisect_right(of_queries, (b + 1) * T) - 1 for b in range(B))]  # which bounds are those of rows
+    is_in_step = len(of_keys) == len(of_queries) and all(of_keys[i] == b * S for b, i in enumerate(of_rows))
+    if not (is_in_step and _covers(of_keys, B, S)):
+        raise _refusal("cu_seq_lens_k", of_keys, B, S, "give one for each of `cu_seq_lens_q`, and leave out the cache")
+    lengths = ([np.diff(x[i : j + 1]) for i, j in pairwise(of_rows)] for x in (of_queries, of_keys))
+    return Documents(*(x[0] if B == 1 else x for x in lengths))
+
+
+def _covers(bounds: list[int], n_rows: int, n_tokens: int) -> bool:
+    """Whether bounds are in order, and cut all rows of a batch into texts, none of which is in two rows."""
+    ends = range(0, n_rows * n_tokens + 1, n_tokens)
+    return bounds == sorted(bounds) and set(ends) <= set(bounds) and (bounds[0], bounds[-1]) == (0, ends[-1])
+
+
+def _refusal(name: str, bounds: list[int], n_rows: int, n_tokens: int, remedy: str) -> Exception:
+    rule = f"rise from 0 to {n_rows * n_tokens}, with a bound at the end of each row of {n_tokens} tokens"
+    otherwise = f"if texts may see each other, `register(ignore={list(_BOUNDS)})`"
+    return OptionError.of(name, rule, np.array(bounds), f"{remedy}; or {otherwise}")
 
 
 def _bounds(name: str, given: Any) -> list[int]:
