@@ -137,7 +137,7 @@ def test_no_task_of_a_thread_pool_runs_after_its_call_has_failed() -> None:
             blocks.append(scores.size)
             if len(blocks) <= 2:
                 both.wait(100)
-            if q_idx.min() == 0:
+            if q_idx.max() < 20_000:  # in the first task
                 raise BrokenError
             n_running[0] += 1
             time.sleep(0.1)
