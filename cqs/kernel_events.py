@@ -22,7 +22,7 @@ def kernel_events(emit: Emit, task: Task, bundle: Bundle, heads: tuple[int, ...]
 
 @contextmanager
 def _emitting(emit: Callable[[Event], object], task: int, bundle: Bundle, n_heads: int) -> Iterator[None]:
-    n_rows, n_columns = sum(len(strip.query) for strip in bundle.strips), sum(map(len, bundle.keys))
+    n_rows, n_columns = bundle.shape
     lock, n_done = threading.Lock(), 0.0
     start = last = perf_counter()
 

@@ -220,7 +220,7 @@ class _Work:
 
 
 def _area(task: Task) -> int:
-    return sum(sum(len(strip.query) for strip in bundle.strips) * sum(map(len, bundle.keys)) for bundle in task.bundles)
+    return sum(prod(bundle.shape) for bundle in task.bundles)
 
 
 @contextmanager

@@ -72,7 +72,7 @@ class BiasShape:
         lead = [i.stop - (i.start or 0) for i in self.heads(block) if isinstance(i, slice)]
         if self.is_relative:
             return (*lead, 1, self.columns)
-        n_rows, n_columns = sum(len(strip.query) for strip in bundle.strips), sum(map(len, bundle.keys))
+        n_rows, n_columns = bundle.shape
         return (*lead, n_rows if self.rows > 1 else 1, n_columns if self.columns > 1 else 1)
 
     def most_of_task(self, call: CallShape, strips: int, rows: int, columns: int) -> int:

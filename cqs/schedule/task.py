@@ -117,6 +117,11 @@ class Bundle:
     keys: tuple[Group, ...]
     foreign: frozenset[tuple[int, int]]
 
+    @property
+    def shape(self) -> tuple[int, int]:
+        """Numbers of rows and columns of the call."""
+        return sum(len(strip.query) for strip in self.strips), sum(map(len, self.keys))
+
 
 @dataclass(frozen=True, slots=True)
 class HeadBlock:
