@@ -251,7 +251,8 @@ def attention_backward(
         source = GradientSource(problem, inputs, **opened, **rows)
         adder = GradientAdder(plan, like, bias if is_asked else None, sums)
         report = stack.enter_context(reported)
-        report.start(plan, effort=2 + problem.width / (problem.width + problem.value_width))
+        D, E = problem.width, problem.value_width
+        report.start(plan, effort=(3 * D + 2 * E) / (D + E))  # five products, where attention has two
         worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, report.emit, bias=shape)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, counting(report, len(plan), adder.add))

@@ -169,7 +169,8 @@ def attention_map(
             with budget_beside(memory, held, "for the huge log-sum-exps") as left:
                 errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)
             rest = ArrayInput(errors[..., None])
-        adder, of_rows, report = MapAdder(plan, bins), ArrayInput(lse[..., None]), stack.enter_context(reported)
+        adder, of_rows = MapAdder(plan, bins), ArrayInput(lse[..., None])
+        report = stack.enter_context(reported)  # only now, since two bars cannot be shown at once
         report.start(plan, effort=0.5)  # one of the two products
         worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, report.emit, rest=rest)
         run: Any = runner.run  # engines pass on whatever the worker returns
