@@ -1,5 +1,6 @@
 """Attention for PyTorch's automatic differentiation, with tensors in main memory or on a GPU."""
 
 from cqs.autograd.call import attention
+from cqs.autograd.sdpa import scaled_dot_product_attention
 
-__all__ = ["attention"]
+__all__ = ["attention", "scaled_dot_product_attention"]

@@ -7,11 +7,12 @@ from typing import Any
 
 import cqs.api
 import cqs.autograd
+from cqs.autograd.sdpa import mask_or_bias
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
-from cqs.errors import BackendError, DTypeError, OptionError
+from cqs.errors import BackendError, OptionError
 from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of
@@ -146,17 +147,9 @@ def _implied_mask(module: Any, T: int, S: int, is_causal: bool | None, window: A
 
 
 def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask | Array | None, Array | None]:
-    """Return mask and bias as cqs takes them: a mask of numbers is a bias, and booleans are on the host."""
-    import torch
-
-    if not isinstance(mask, torch.Tensor):
-        return mask, bias
-    if mask.dtype == torch.bool:
-        return mask.cpu() if mask.is_cuda else mask, bias
-    if not mask.dtype.is_floating_point:
-        rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
-        raise DTypeError.of("attention_mask", rule, str(mask.dtype), remedy)
-    return None, mask if bias is None else bias + mask
+    """Return mask and bias as cqs takes them: a mask of numbers is a part of the bias."""
+    mask, added = mask_or_bias("attention_mask", mask) if is_tensor(mask) else (mask, None)
+    return mask, bias if added is None else added if bias is None else bias + added
 
 
 def _both(mask: Mask | Array | None, other: Mask | Array) -> Mask | Array:

@@ -1,0 +1,151 @@
+"""A replacement for PyTorch's `scaled_dot_product_attention`: its arguments are translated to those of `attention`."""
+
+from collections.abc import Sequence
+from concurrent.futures import Executor
+from itertools import zip_longest
+from math import lcm
+from typing import Any, Never
+
+from cqs.autograd.call import attention
+from cqs.checks import check_inputs, true_or_false
+from cqs.engines import Engine
+from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
+from cqs.masks.conversion import is_causal_bias
+from cqs.types import Array
+
+__all__ = ["mask_or_bias", "scaled_dot_product_attention"]
+
+
+def scaled_dot_product_attention(
+    query: Array,
+    key: Array,
+    value: Array,
+    attn_mask: Array | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    *,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+    workers: int | None = None,
+    memory: int | str | None = None,
+    engine: Engine | Executor | None = None,
+    strategy: str = "auto",
+    **unknown: Never,
+) -> Array:
+    """Compute what `torch.nn.functional.scaled_dot_product_attention` computes, from the same arguments.
+
+    Put it in the place of that function to run an existing model with cqs. For new code, `cqs.autograd.attention`
+    has more options, and is stricter about shapes.
+
+    Parameters
+    ----------
+    query, key, value : tensor, `(..., T, D)`, `(..., S, D)` and `(..., S, E)`
+        Queries, keys and values. The leading axes broadcast against each other.
+    attn_mask : tensor, optional
+        Tensor that broadcasts to `(..., T, S)`. Booleans are True where a query sees a key. Numbers are added to the
+        scores, and may require gradients. It may also be a causal mask of `torch.nn.attention.bias`.
+    dropout_p : float
+        Probability that a weight is dropped, at least 0 and less than 1.
+    is_causal : bool
+        Whether query i sees only the keys j <= i. It applies in addition to `attn_mask`.
+    scale : float, optional
+        Factor that scores are multiplied by; `1 / sqrt(D)` by default.
+    enable_gqa : bool
+        Whether consecutive query heads may share a head of keys or values. Heads are the third axis from the end.
+    workers, memory, engine, strategy
+        As in `cqs.autograd.attention`. Set them by `functools.partial`.
+
+    Returns
+    -------
+    tensor, `(..., T, E)`
+        Output in the dtype of `query`, with gradients. A query that sees no key gets 0.
+
+    Raises
+    ------
+    ShapeError, DTypeError, OptionError, BackendError, QuorumError, BudgetError
+        If the leading axes do not broadcast, and in the cases in which `cqs.autograd.attention` raises them.
+
+    Notes
+    -----
+    The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
+    in the broadcast shape before they are summed. Unlike PyTorch's function, it takes no nested tensors and has no
+    second derivatives. Dropout follows `torch.manual_seed`, but drops other weights than PyTorch would.
+
+    Examples
+    --------
+    >>> torch.nn.functional.scaled_dot_product_attention = cqs.autograd.scaled_dot_product_attention  # doctest: +SKIP
+    """
+    if unknown:
+        refuse_unknown(scaled_dot_product_attention, unknown)
+    _check_tensors(attn_mask, query=query, key=key, value=value)
+    true_or_false("enable_gqa", enable_gqa, "True lets query heads share keys")
+    out = attention(
+        *_broadcast(query, key, value, enable_gqa), **_hiding(attn_mask, is_causal), scale=scale, dropout_p=dropout_p,
+        workers=workers, memory=memory, engine=engine, strategy=strategy,
+    )  # fmt: skip
+    if query.ndim == out.ndim == 4 and query.stride(1) < query.stride(2):
+        return out.transpose(1, 2).contiguous().transpose(1, 2)  # as by PyTorch's kernels, so that callers may `view`
+    return out if max(x.ndim for x in (query, key, value)) > 2 else out[0]
+
+
+def _check_tensors(attn_mask: Any, **tensors: Any) -> None:
+    import torch
+
+    for name, x in (tensors if attn_mask is None else tensors | {"attn_mask": attn_mask}).items():
+        if not isinstance(x, torch.Tensor):  # `torch.compile` warns of `is_tensor`
+            remedy = "`cqs.attention` takes arrays of other libraries, and `cqs.autograd.attention` rules as `mask`"
+            raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
+    check_inputs(has_numbers=False, **tensors)
+    for name, x in tensors.items():
+        if x.ndim < 2:
+            remedy = f"`{name}[None]` is one token"
+            raise ShapeError.of(name, "have the form (..., tokens, width)", f"shape {tuple(x.shape)}", remedy)
+
+
+def _broadcast(q: Array, k: Array, v: Array, enable_gqa: bool) -> tuple[Array, Array, Array]:
+    """Return q, k and v with a heads axis and the same batch axes. Heads that share keys keep sharing them."""
+    given = q, k, v
+    q, k, v = (x if x.ndim > 2 else x[None] for x in given)
+    of_keys, of_values = k.shape[-3], v.shape[-3]
+    if enable_gqa and of_keys != of_values and min(of_keys, of_values) > 1:
+        k, v = (x.repeat_interleave(lcm(of_keys, of_values) // x.shape[-3], dim=-3) for x in (k, v))
+    *batch, G = _common(k.shape[:-2], v.shape[:-2], given)
+    *batch, H = _common(q.shape[:-2], (*batch, 1 if enable_gqa else G), given)
+    return _expanded(q, (*batch, H)), _expanded(k, (*batch, G)), _expanded(v, (*batch, G))
+
+
+def _common(one: Sequence[int], other: Sequence[int], given: tuple[Array, ...]) -> list[int]:
+    """Return the shape that two broadcast to. `torch.broadcast_shapes` would import SymPy."""
+    pairs = list(zip_longest(one[::-1], other[::-1], fillvalue=1))[::-1]
+    if any(n != m and n != 1 and m != 1 for n, m in pairs):
+        rule, got = "have leading axes that broadcast with those of `key` and `value`", [tuple(x.shape) for x in given]
+        raise ShapeError.of("query", rule, f"shapes {got}", "if query heads share keys, give `enable_gqa=True`")
+    return [m if n == 1 else n for n, m in pairs]
+
+
+def _expanded(x: Array, leading: tuple[int, ...]) -> Array:
+    return x if x.shape[:-2] == leading else x.expand(*leading, -1, -1)
+
+
+def _hiding(attn_mask: Array | None, is_causal: bool) -> dict[str, Any]:
+    """Return the options of `attention` that `attn_mask` and `is_causal` stand for."""
+    import torch
+
+    if attn_mask is None or is_causal_bias(attn_mask):
+        return {"mask": attn_mask, "is_causal": is_causal}
+    if is_causal and attn_mask.dtype == torch.bool:  # `Causal() & attn_mask` could not be compiled
+        attn_mask = torch.where(attn_mask, 0.0, -torch.inf)
+    mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
+    return {"mask": mask, "bias": bias, "is_causal": is_causal}
+
+
+def mask_or_bias(name: str, tensor: Array) -> tuple[Array, None] | tuple[None, Array]:
+    """Return a mask of PyTorch as cqs takes it: booleans are a mask, in main memory, and numbers are a bias."""
+    import torch
+
+    if tensor.dtype == torch.bool:
+        return tensor.cpu() if tensor.is_cuda else tensor, None
+    if not tensor.dtype.is_floating_point:
+        rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
+        raise DTypeError.of(name, rule, str(tensor.dtype), remedy)
+    return None, tensor

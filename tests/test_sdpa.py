@@ -1,0 +1,132 @@
+"""`cqs.autograd.scaled_dot_product_attention` takes the place of PyTorch's function, which is the oracle here."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import cqs.autograd.sdpa
+from cqs.autograd import scaled_dot_product_attention as ours
+from cqs.errors import BackendError, BudgetError, DTypeError, ShapeError, UnknownOptionError
+from cqs.masks import Causal
+
+torch = pytest.importorskip("torch")
+theirs = torch.nn.functional.scaled_dot_product_attention
+
+
+def numbers(*shape: int) -> Any:
+    return torch.randn(shape, dtype=torch.float64, requires_grad=True)
+
+
+def with_gradients(out: Any, inputs: list[Any]) -> tuple[Any, ...]:
+    return out, *torch.autograd.grad(out.sin().sum(), [x for x in inputs if x is not None and x.requires_grad])
+
+
+@st.composite
+def shortened(draw: st.DrawFn, shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Draw a shape that broadcasts to this one."""
+    return tuple(draw(st.sampled_from([n, 1])) for n in shape[draw(st.integers(0, len(shape))) :])
+
+
+@given(st.data(), st.lists(st.integers(2, 3), max_size=3), st.sampled_from([None, bool, float]), st.booleans())
+def test_axes_broadcast_as_in_pytorch(data: st.DataObject, lead: list[int], kind: Any, is_causal: bool) -> None:
+    torch.manual_seed(0)
+    q, k, v = (numbers(*data.draw(shortened(tuple(lead))), *shape) for shape in ((5, 4), (7, 4), (7, 3)))
+    shape = data.draw(shortened((*torch.broadcast_shapes(q.shape[:-2], k.shape[:-2]), 5, 7)))
+    mask = None if kind is None else numbers(*shape) if kind is float else numbers(*shape) > -0.5
+    added = torch.zeros(5, 7, dtype=q.dtype).masked_fill(torch.ones(5, 7).tril() < is_causal, -torch.inf)
+    if mask is not None:  # PyTorch takes both `attn_mask` and `is_causal` only for some shapes
+        added = added + (mask if kind is float else mask.double().log())
+    got, due = ours(q, k, v, mask, 0.0, is_causal, scale=0.3), theirs(q, k, v, added, scale=0.3)
+    torch.testing.assert_close(with_gradients(got, [q, k, v, mask]), with_gradients(due, [q, k, v, mask]))
+
+
+@pytest.mark.parametrize("of_keys, of_values", [(2, 2), (1, 1), (2, 3), (6, 2), (1, 3), (2, 1)])
+def test_heads_are_grouped_as_in_pytorch(of_keys: int, of_values: int) -> None:
+    inputs = [numbers(2, 6, 5, 4), numbers(1, of_keys, 7, 4), numbers(2, of_values, 7, 3)]
+    torch.testing.assert_close(*(with_gradients(f(*inputs, enable_gqa=True), inputs) for f in (ours, theirs)))
+
+
+def test_keys_of_all_heads_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cqs.autograd.sdpa, "attention", lambda q, k, v, **_: k)
+    assert ours(numbers(2, 6, 5, 4), numbers(7, 4), numbers(7, 4)).shape == (2, 1, 7, 4)
+
+
+def test_causal_masks_of_pytorch_are_taken() -> None:
+    from torch.nn.attention.bias import causal_lower_right
+
+    q, k = numbers(1, 2, 5, 4), numbers(1, 2, 7, 4)
+    torch.testing.assert_close(ours(q, k, k, causal_lower_right(5, 7)), theirs(q, k, k, torch.ones(5, 7).tril(2) > 0))
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_the_output_has_the_layout_of_the_queries(is_transposed: bool) -> None:
+    q = numbers(2, 5, 3, 4).transpose(1, 2) if is_transposed else numbers(2, 3, 5, 4)
+    assert ours(q, q, q).stride() == theirs(q, q, q).stride() == q.stride()
+
+
+def test_options_of_cqs_are_passed_on() -> None:
+    q = numbers(2, 300, 8)
+    assert torch.equal(ours(q, q, q, workers=7), cqs.autograd.attention(q, q, q, workers=7))
+    with pytest.raises(BudgetError):
+        partial(ours, memory=1)(q, q, q)
+
+
+def test_dropout_follows_the_seed_of_pytorch() -> None:
+    q = numbers(2, 30, 8)
+    torch.manual_seed(1)
+    got = ours(q, q, q, None, 0.5)
+    torch.manual_seed(1)
+    assert torch.equal(got, cqs.autograd.attention(q, q, q, dropout_p=0.5))
+
+
+def transformer() -> tuple[Callable[[], Any], list[Any]]:
+    """Return a call of PyTorch's encoder and decoder, with padding and a causal mask, and their parameters."""
+    torch.manual_seed(0)
+    model = torch.nn.Transformer(16, 2, 1, 1, 8, dropout=0.0, batch_first=True, dtype=torch.float64)
+    source, target, is_padding = numbers(2, 9, 16), numbers(2, 6, 16), torch.arange(9) >= torch.tensor([[9], [4]])
+    masks = {"src_key_padding_mask": is_padding, "memory_key_padding_mask": is_padding}
+    return partial(model, source, target, tgt_mask=torch.ones(6, 6).triu(1) > 0, **masks), list(model.parameters())
+
+
+def test_layers_of_pytorch_use_it_once_it_is_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    run, parameters = transformer()
+    due = with_gradients(run(), parameters)
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", ours)
+    with torch.profiler.profile() as profile:
+        got = with_gradients(run(), parameters)
+    torch.testing.assert_close(got, due)
+    assert not [event.name for event in profile.events() if "dot_product" in event.name or "softmax" in event.name]
+
+
+def test_it_compiles_to_one_graph() -> None:
+    def layer(attend: Callable[..., Any], q: Any, k: Any, seen: Any) -> Any:
+        return attend(q.transpose(1, 2), k, k, seen, is_causal=True).transpose(1, 2).view(*q.shape[:2], -1)
+
+    torch.compiler.reset()
+    compiled = torch.compile(partial(layer, ours), fullgraph=True, dynamic=True, backend="aot_eager")
+    q, k, seen = numbers(2, 5, 3, 4), numbers(7, 4), numbers(2, 1, 1, 7) > -1
+    torch.testing.assert_close(*(with_gradients(f(q, k, seen), [q, k]) for f in (compiled, partial(layer, ours))))
+
+
+X = torch.zeros(4, 5, 8)
+
+
+@pytest.mark.parametrize(
+    "changes, error, words",
+    [
+        ({"key": X[:2], "value": X[:2]}, ShapeError, "`query` must have leading axes that broadcast .* `enable_gqa"),
+        ({"key": X[:3], "value": X[:3], "enable_gqa": True}, ShapeError, "a multiple of the 3 heads"),
+        ({"value": X[0, 0]}, ShapeError, r"`value` must have the form \(..., tokens, width\)"),
+        ({"key": X.numpy()}, BackendError, "`key` must be a torch tensor"),
+        ({"attn_mask": Causal()}, BackendError, "`attn_mask` must be a torch tensor, got Causal"),
+        ({"attn_mask": torch.ones(5, 5, dtype=torch.int64)}, DTypeError, "`attn_mask` must be booleans, or numbers"),
+        ({"softcap": 5.0}, UnknownOptionError, "`softcap` must be an option of `scaled_dot_product_attention`"),
+    ],
+)
+def test_bad_arguments_are_refused(changes: dict[str, Any], error: type[Exception], words: str) -> None:
+    with pytest.raises(error, match=words):
+        ours(**{"query": X, "key": X, "value": X} | changes)
