@@ -137,9 +137,9 @@ def refuse_unknown(function: Callable[..., Any], unknown: Mapping[str, object], 
 
     `prefix` goes before the name of a function that has namesakes with other options.
     """
-    import difflib  # slow to import
-
     for name in unknown:
+        import difflib  # slow to import
+
         options = [p.name for p in inspect.signature(function).parameters.values() if p.kind is p.KEYWORD_ONLY]
         value = unknown[name]
         near = difflib.get_close_matches(name, options, n=1)
