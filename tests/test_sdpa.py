@@ -3,18 +3,21 @@
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs.autograd.sdpa
+from cqs.autograd import replace_sdpa
 from cqs.autograd import scaled_dot_product_attention as ours
-from cqs.errors import BackendError, BudgetError, DTypeError, ShapeError, UnknownOptionError
+from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, ShapeError, UnknownOptionError
 from cqs.masks import Causal
 
 torch = pytest.importorskip("torch")
 theirs = torch.nn.functional.scaled_dot_product_attention
+X = torch.zeros(4, 5, 8)
 
 
 def numbers(*shape: int) -> Any:
@@ -44,7 +47,7 @@ def test_axes_broadcast_as_in_pytorch(data: st.DataObject, lead: list[int], kind
     torch.testing.assert_close(with_gradients(got, [q, k, v, mask]), with_gradients(due, [q, k, v, mask]))
 
 
-@pytest.mark.parametrize("of_keys, of_values", [(2, 2), (1, 1), (2, 3), (6, 2), (1, 3), (2, 1)])
+@pytest.mark.parametrize(("of_keys", "of_values"), [(2, 2), (1, 1), (2, 3), (6, 2), (1, 3), (2, 1)])
 def test_heads_are_grouped_as_in_pytorch(of_keys: int, of_values: int) -> None:
     inputs = [numbers(2, 6, 5, 4), numbers(1, of_keys, 7, 4), numbers(2, of_values, 7, 3)]
     torch.testing.assert_close(*(with_gradients(f(*inputs, enable_gqa=True), inputs) for f in (ours, theirs)))
@@ -59,7 +62,11 @@ def test_causal_masks_of_pytorch_are_taken() -> None:
     from torch.nn.attention.bias import causal_lower_right
 
     q, k = numbers(1, 2, 5, 4), numbers(1, 2, 7, 4)
-    torch.testing.assert_close(ours(q, k, k, causal_lower_right(5, 7)), theirs(q, k, k, torch.ones(5, 7).tril(2) > 0))
+    due = theirs(q, k, k, torch.ones(5, 7).tril(2) > 0)
+    torch.testing.assert_close(ours(q, k, k, causal_lower_right(5, 7)), due)
+    with replace_sdpa(), replace_sdpa():  # for code that has imported PyTorch's function by name
+        torch.testing.assert_close(theirs(q, k, k, causal_lower_right(5, 7)), due)
+    torch.testing.assert_close(theirs(q, k, k, causal_lower_right(5, 7)), due)
 
 
 @pytest.mark.parametrize("is_transposed", [False, True])
@@ -83,23 +90,44 @@ def test_dropout_follows_the_seed_of_pytorch() -> None:
     assert torch.equal(got, cqs.autograd.attention(q, q, q, dropout_p=0.5))
 
 
-def transformer() -> tuple[Callable[[], Any], list[Any]]:
-    """Return a call of PyTorch's encoder and decoder, with padding and a causal mask, and their parameters."""
+def transformer() -> tuple[Any, Callable[[], Any]]:
+    """Return PyTorch's encoder and decoder, and a call of them with padding and a causal mask."""
     torch.manual_seed(0)
     model = torch.nn.Transformer(16, 2, 1, 1, 8, dropout=0.0, batch_first=True, dtype=torch.float64)
     source, target, is_padding = numbers(2, 9, 16), numbers(2, 6, 16), torch.arange(9) >= torch.tensor([[9], [4]])
     masks = {"src_key_padding_mask": is_padding, "memory_key_padding_mask": is_padding}
-    return partial(model, source, target, tgt_mask=torch.ones(6, 6).triu(1) > 0, **masks), list(model.parameters())
+    return model, partial(model, source, target, tgt_mask=torch.ones(6, 6).triu(1) > 0, **masks)
 
 
-def test_layers_of_pytorch_use_it_once_it_is_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    run, parameters = transformer()
-    due = with_gradients(run(), parameters)
-    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", ours)
-    with torch.profiler.profile() as profile:
-        got = with_gradients(run(), parameters)
-    torch.testing.assert_close(got, due)
-    assert not [event.name for event in profile.events() if "dot_product" in event.name or "softmax" in event.name]
+def test_layers_of_pytorch_use_it_while_it_is_in_place() -> None:
+    model, run = transformer()
+    due = with_gradients(run(), list(model.parameters()))
+    with replace_sdpa(), patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
+        torch.testing.assert_close(with_gradients(run(), list(model.parameters())), due)
+        with torch.no_grad():  # where PyTorch has a path of its own
+            model.eval()
+            torch.testing.assert_close(run(), due[0])
+    assert attention.call_count == 2 * 3
+
+
+def state() -> tuple[Any, ...]:
+    function, tag = torch.nn.functional.scaled_dot_product_attention, torch.compiler.config.cache_key_tag
+    return function, tag, torch.backends.mha.get_fastpath_enabled()
+
+
+def test_everything_is_restored_and_compiled_graphs_are_kept_apart() -> None:
+    before = state()
+    with replace_sdpa():
+        outer = state()
+        with replace_sdpa(workers=3):
+            assert len({before[1], outer[1], state()[1]}) == 3
+        with pytest.raises(BudgetError), replace_sdpa(memory=1):
+            torch.nn.functional.scaled_dot_product_attention(X, X, X)
+        assert state() == outer
+    for options in ({"workers": 0}, {"memory": "a lot"}, {"engine": 3}, {"softcap": 1.0}):
+        with pytest.raises(OptionError):
+            replace_sdpa(**options)
+    assert state() == before
 
 
 def test_it_compiles_to_one_graph() -> None:
@@ -112,11 +140,8 @@ def test_it_compiles_to_one_graph() -> None:
     torch.testing.assert_close(*(with_gradients(f(q, k, seen), [q, k]) for f in (compiled, partial(layer, ours))))
 
 
-X = torch.zeros(4, 5, 8)
-
-
 @pytest.mark.parametrize(
-    "changes, error, words",
+    ("changes", "error", "words"),
     [
         ({"key": X[:2], "value": X[:2]}, ShapeError, "`query` must have leading axes that broadcast .* `enable_gqa"),
         ({"key": X[:3], "value": X[:3], "enable_gqa": True}, ShapeError, "a multiple of the 3 heads"),

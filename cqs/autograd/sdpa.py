@@ -34,8 +34,8 @@ def scaled_dot_product_attention(
 ) -> Array:
     """Compute what `torch.nn.functional.scaled_dot_product_attention` computes, from the same arguments.
 
-    Put it in the place of that function to run an existing model with cqs. For new code, `cqs.autograd.attention`
-    has more options, and is stricter about shapes.
+    `cqs.autograd.replace_sdpa` puts it in the place of that function, to run an existing model with cqs. For new code,
+    `cqs.autograd.attention` has more options, and is stricter about shapes.
 
     Parameters
     ----------
@@ -53,7 +53,7 @@ def scaled_dot_product_attention(
     enable_gqa : bool
         Whether consecutive query heads may share a head of keys or values. Heads are the third axis from the end.
     workers, memory, engine, strategy
-        As in `cqs.autograd.attention`. Set them by `functools.partial`.
+        As in `cqs.autograd.attention`.
 
     Returns
     -------
@@ -70,10 +70,6 @@ def scaled_dot_product_attention(
     The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
     in the broadcast shape before they are summed. Unlike PyTorch's function, it takes no nested tensors and has no
     second derivatives. Dropout follows `torch.manual_seed`, but drops other weights than PyTorch would.
-
-    Examples
-    --------
-    >>> torch.nn.functional.scaled_dot_product_attention = cqs.autograd.scaled_dot_product_attention  # doctest: +SKIP
     """
     if unknown:
         refuse_unknown(scaled_dot_product_attention, unknown)

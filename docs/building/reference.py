@@ -54,7 +54,10 @@ CHAPTERS = (
         (
             (None, ("cqs.attention", "cqs.plan", "cqs.work", "cqs.default_workers")),
             (cqs.backward, ("cqs.attention_backward", "cqs.backward.sink_logits_backward")),
-            (cqs.autograd, ("cqs.autograd.attention", "cqs.autograd.scaled_dot_product_attention")),
+            (
+                cqs.autograd,
+                ("cqs.autograd.attention", "cqs.autograd.replace_sdpa", "cqs.autograd.scaled_dot_product_attention"),
+            ),
             (cqs.jax, ("cqs.jax.attention",)),
             (cqs.huggingface, ("cqs.huggingface.register", "cqs.huggingface.attention_maps")),
             (cqs.maps, ("cqs.attention_map",)),
