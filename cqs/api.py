@@ -10,13 +10,14 @@ from cqs.backend import Device
 from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.call import abandoned_on_error, prepare_call
 from cqs.engines import Engine
-from cqs.errors import refuse_unknown
+from cqs.errors import DTypeError, refuse_unknown
 from cqs.events import Emit
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
+from cqs.shortcut import with_shortcut
 from cqs.sources import Output, ShapeInput
 from cqs.tiler import Tiler
 from cqs.types import Array, InputLike
@@ -51,6 +52,7 @@ def attention(
     q: InputLike, k: InputLike, v: InputLike, *, return_lse: bool, **options: Unpack[_Options]
 ) -> Array | tuple[Array, Array]: ...
 @untraced
+@with_shortcut
 def attention(
     q: InputLike,
     k: InputLike,
@@ -261,7 +263,7 @@ def plan(
     job: JobPath | None = None,
     progress: Progress = None,
     on_event: Emit = None,
-    dtype: str = "float32",
+    dtype: str | None = None,
     **unknown: Never,
 ) -> Plan:
     """Return the plan that `attention` would run with the same arguments, without running it.
@@ -279,8 +281,8 @@ def plan(
         As in `attention`.
     progress, on_event
         Without effect, so that both functions take the same options.
-    dtype : str
-        Name of the dtype for inputs that are given as shapes.
+    dtype : str, optional
+        Name of the dtype for inputs that are given as shapes; by default "float32". Other inputs must have it.
 
     Raises
     ------
@@ -297,11 +299,14 @@ def plan(
     True
     """
     refuse_unknown(plan, unknown)
-    q, k, v = (ShapeInput(x, dtype) if isinstance(x, tuple) else x for x in (q, k, v))
+    q, k, v = (ShapeInput(x, "float32" if dtype is None else dtype) if isinstance(x, tuple) else x for x in (q, k, v))
     prepared = prepare_call(
         q, k, v, workers=workers, memory=memory, mask=mask, is_causal=is_causal, scale=scale, softcap=softcap,
         bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=backend, devices=devices, kernel=kernel,
         engine=engine, strategy=strategy, return_lse=return_lse, out=out, job=job,
     )  # fmt: skip
     with prepared as call:
+        if dtype is not None and dtype != call.plan.problem.dtype:
+            rule, remedy = f"be that of the inputs, {call.plan.problem.dtype!r}", "to plan for another, give shapes"
+            raise DTypeError.of("dtype", rule, repr(dtype), remedy)
         return call.plan

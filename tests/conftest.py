@@ -22,6 +22,7 @@ from cqs.backend.blas import blas_libraries
 from cqs.cli import main
 from cqs.machine import total_memory
 from cqs.schedule.plan_cache import forget_plans
+from cqs.shortcut import forget_shortcuts
 
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow, HealthCheck.data_too_large]}
 settings.register_profile("default", max_examples=60, derandomize=True, **_COMMON)  # the same inputs each time
@@ -110,6 +111,7 @@ def what_is_compiled_is_ready() -> None:
 def no_plan_is_remembered() -> None:
     """Clear the cached plans, because a test may change what plans depend on."""
     forget_plans()
+    forget_shortcuts()
 
 
 @pytest.fixture(scope="session")

@@ -36,7 +36,7 @@ LAYERS = (
     ("verify", "testing", "plot"),
     ("placing",),
     ("call",),
-    ("second_pass",),
+    ("second_pass", "shortcut"),
     ("api", "backward"),
     ("autograd", "jax", "shared_job", "maps"),
     ("huggingface",),

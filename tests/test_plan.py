@@ -381,3 +381,10 @@ def test_the_load_of_a_task_counts_only_the_masks_of_its_heads(grain: Grain, lea
         tiles = (own[..., t.query.start : t.query.stop, t.key.start : t.key.stop] for t in task.tiles)
         assert plan.load(task) == sum(map(np.count_nonzero, tiles))
     assert "pairs, summed over masks" in str(plan)
+
+
+def test_a_dtype_that_the_arrays_do_not_have_is_not_ignored() -> None:
+    x = np.zeros((2, 10, 8), np.float32)
+    assert cqs.plan(x, x, x, dtype="float32") == cqs.plan(x, x, x)
+    with pytest.raises(cqs.errors.DTypeError, match="`dtype` must be that of the inputs, 'float32', got 'float16'"):
+        cqs.plan(x, x, x, dtype="float16")

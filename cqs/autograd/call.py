@@ -6,6 +6,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Literal, Never, Unpack, overload
 
+import cqs.api
 from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
@@ -142,21 +143,29 @@ def attention(
     from cqs.autograd.function import Inputs, Options, attend
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
-    problem = AttentionProblem.of(q, k, v)  # checks the arguments before anything is allocated
     seed = _checked_seed(dropout_p, seed)
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
-    uses = None
-    if score_mod is not None:  # here, where gradients are on
-        with hidden_from_checkpoints():
-            score_mod, uses = prepared(score_mod, q, problem, as_engine(engine, q))
-    keywords = {
+    keywords: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "engine": engine, "strategy": strategy, "score_mod": score_mod,
     }  # fmt: skip
+    is_plain = dropout_p == 0 and score_mod is None and memory is None  # a budget counts other arrays there
+    if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias)):  # saves a third of a short call
+        return cqs.api.attention(
+            q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, **keywords
+        )
+    problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated
+    if score_mod is not None:  # here, where gradients are on
+        with hidden_from_checkpoints():
+            keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(engine, q))
     options = Options(keywords, isinstance(bias, Relative), uses)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _may_be_differentiated(*arguments: Any) -> bool:
+    return is_transformed_by_torch() or any(map(may_have_derivative, arguments))
 
 
 def _checked_seed(p: float, seed: int | None) -> int | None:

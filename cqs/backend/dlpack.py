@@ -1,6 +1,7 @@
 """Viewing torch tensors as CuPy or NumPy arrays and back, and JAX arrays as NumPy arrays, without copying."""
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -16,7 +17,9 @@ from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
-__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast"]
+__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views"]
+
+_UNREADABLE = (BufferError, TypeError, ValueError, RuntimeError)  # errors for a dtype or layout that only torch has
 
 
 def borrowed(
@@ -73,6 +76,21 @@ def borrowed(
         return out if array is views[-1] else converted
 
     return views, hand_out
+
+
+def plain_views(arrays: Sequence[Any]) -> tuple[Sequence[Array], Callable[[Array], Array]] | None:
+    """Do what `borrowed` does, but faster, for plain NumPy arrays or plain tensors in main memory; else return None."""
+    types = set(map(type, arrays))
+    if types == {np.ndarray}:
+        return arrays, lambda array: array
+    if types != {getattr(sys.modules.get("torch"), "Tensor", None)} or is_traced_by_torch():
+        return None
+    if any(not x.is_cpu or x.is_nested or may_have_derivative(x) for x in arrays):
+        return None
+    try:
+        return [_cpu_tensor_as_numpy(x) for x in arrays], _numpy_as_tensor
+    except (*_UNREADABLE, ImportError):  # `borrowed` says why, or knows another way
+        return None
 
 
 def in_autocast(*tensors: Array, is_eager: bool = False) -> tuple[Array, ...]:
@@ -137,7 +155,7 @@ def _viewed(name: str, tensor: Array, view: Callable[[Array], Array]) -> Array:
         return view(tensor)
     except CQSError:
         raise
-    except (BufferError, TypeError, ValueError, RuntimeError) as error:  # a dtype or layout that only torch has
+    except _UNREADABLE as error:
         got = f"{type(tensor).__name__} of {tensor.dtype}: {str(error).partition(chr(10))[0]}"
         remedy = "convert it first; inside `torch.vmap`, call `cqs.autograd.attention`"
         raise BackendError.of(name, "be an array whose numbers can be read", got, remedy) from None
@@ -210,6 +228,6 @@ def _alias(tensor: Array) -> Array:
 def _numpy_as_tensor(array: Array) -> Array:
     import torch
 
-    if array.dtype.name != "bfloat16":
+    if array.dtype.type.__name__ != "bfloat16":  # `dtype.name` takes ten times as long
         return torch.from_numpy(array)
     return torch.from_numpy(array.view("int16")).view(torch.bfloat16)

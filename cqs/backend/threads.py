@@ -5,7 +5,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import accumulate
 from math import prod
 from typing import Any, Generic, TypeVar
@@ -314,8 +314,8 @@ def own_threads() -> Iterator[Threads]:
 
 
 @contextmanager
-def compute_threads() -> Iterator[Threads]:
-    """Provide threads for computing, with BLAS limited to one thread each.
+def compute_threads(*, uses_blas: bool = True) -> Iterator[Threads]:
+    """Provide threads for computing, with BLAS limited to one thread each if it is used.
 
     All callers that are inside at the same time share them. An engine that enters once around a run thus keeps the
     buffers of its kernels allocated. When the last caller leaves, the buffers are freed, and the threads are kept idle
@@ -326,7 +326,7 @@ def compute_threads() -> Iterator[Threads]:
         threads = _active = _active or _taken()
         threads.n_users += 1
     try:
-        with single_threaded_blas():
+        with single_threaded_blas() if uses_blas else nullcontext():
             yield threads
     except BaseException:
         threads.has_failed = True

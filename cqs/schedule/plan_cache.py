@@ -9,17 +9,21 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.plan import Plan
 from cqs.schedule.scheduler import Scheduler
 
-__all__ = ["cached_plan", "forget_plans"]
+__all__ = ["cached_plan", "forget_plans", "is_cacheable"]
 
 
 def cached_plan(scheduler: Scheduler, problem: AttentionProblem) -> Plan:
-    """Return `scheduler.plan(problem)`, from the cache if it is one of the last 16 plans.
+    """Return `scheduler.plan(problem)`, from the cache if it is one of the last 16 plans and its mask allows that."""
+    return _planned(scheduler, problem, available_cpus()) if is_cacheable(problem.mask) else scheduler.plan(problem)
 
-    Plans are not cached if the mask is or contains an array or a function, which could keep a lot of memory alive,
-    or a mask of another class, which could change.
+
+def is_cacheable(mask: Mask) -> bool:
+    """Whether a cache may hold a mask.
+
+    It must not be or contain an array or a function, which could keep a lot of memory alive, or a mask of another
+    class, which could change.
     """
-    is_small = problem.mask.has_edges and not problem.mask.arrays and _is_ours(problem.mask)
-    return _planned(scheduler, problem, available_cpus()) if is_small else scheduler.plan(problem)
+    return _is_ours(mask) and mask.has_edges and not mask.arrays
 
 
 def _is_ours(mask: Mask) -> bool:

@@ -17,6 +17,7 @@ from typing import Self
 import numpy as np
 
 from cqs import partial
+from cqs.backend.blas import single_threaded_blas
 from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
@@ -237,7 +238,7 @@ class _Call:
         if cut.shape.n_keys == 0:
             return Partial.empty(np, self.result.out.shape, self.result.out.dtype)
         if self.q.size > 0:
-            with compute_threads() as pool:
+            with compute_threads(uses_blas=False) as pool:  # limiting it takes a tenth of a short call
                 n_threads = min(n_threads, len(cut.heads) * len(cut.blocks))
                 rounds = Rounds(cut.rounds(n_threads))
                 pool.share(range(n_threads), lambda _, work: self.run(rounds, work), n_threads)
@@ -299,7 +300,8 @@ class _Call:
             work.clear()
             for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
                 rows = range(*table.blocks[block, :2].tolist())
-                with self._one_at_a_time if len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS else nullcontext():
+                is_small = len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS
+                with self._one_at_a_time if is_small else nullcontext(), single_threaded_blas():
                     self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
             work.clear()
 
