@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 import cqs
 from cqs.kernels.compiled import loading
@@ -36,6 +37,18 @@ def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed
         file.write("PANEL = 128\n")
     assert answer_and_hits() == ["128", "0"]
     assert sorted(path.suffix for path in tmp_path.glob("cache/*/*")) == [".nbc", ".nbi"]  # the old version is gone
+
+
+def test_a_function_is_compiled_again_if_a_zip_file_of_cqs_has_changed(tmp_path: Path) -> None:
+    env = {**os.environ, "PYTHONPATH": str(tmp_path / "cqs.zip"), "XDG_CACHE_HOME": str(tmp_path)}
+    code = "from cqs.kernels.compiled.probe import panel; print(panel())"
+    for panel in (64, 128):
+        with ZipFile(tmp_path / "cqs.zip", "w") as archive:
+            archive.writestr("cqs/kernels/compiled/probe.py", PROBE)
+            for path in PACKAGE.rglob("*.py"):
+                change = f"PANEL = {panel}\n" if path.name == "scratch.py" else ""
+                archive.writestr(path.relative_to(PACKAGE.parent).as_posix(), path.read_text("utf-8") + change)
+        assert int(subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path)) == panel
 
 
 def test_the_version_covers_every_file_that_compiled_code_imports() -> None:

@@ -3,7 +3,9 @@
 import hashlib
 import logging
 from contextlib import suppress
+from fnmatch import fnmatch
 from functools import cache, partial
+from importlib import resources
 from pathlib import Path
 
 from numba.core.caching import CompileResultCacheImpl, FunctionCache
@@ -27,8 +29,12 @@ def _version():
     Numba only notices changes in a function's own file, although compiled code contains all that the function calls.
     After an upgrade of cqs, it would mix two versions, which may disagree about the layout of their buffers.
     """
-    paths = sorted(path for pattern in _SOURCES for path in Path(__file__).parents[2].glob(pattern))
-    return hashlib.sha256(b"".join(path.read_bytes() for path in paths)).hexdigest()[:8]
+    sources = []
+    for parent, _, pattern in (source.rpartition("/") for source in _SOURCES):
+        folder = resources.files("cqs") / parent  # which may be in a zip file
+        if folder.is_dir():  # a frozen program may have no sources; Numba then notices changes of its executable
+            sources += sorted(file.read_bytes() for file in folder.iterdir() if fnmatch(file.name, pattern))
+    return hashlib.sha256(b"".join(sources)).hexdigest()[:8]
 
 
 class _Files(CompileResultCacheImpl):
