@@ -6,10 +6,16 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 from zipfile import ZipFile
+
+import pytest
+from numba import config, int64
+from numba.core.registry import cpu_target
 
 import cqs
 from cqs.kernels.compiled import loading
+from cqs.kernels.compiled.vectors import compiled
 
 PACKAGE = Path(cqs.__file__).parent
 PROBE = """
@@ -55,3 +61,18 @@ def test_the_version_covers_every_file_that_compiled_code_imports() -> None:
     code = "".join(path.read_text("utf-8") for path in PACKAGE.glob("kernels/compiled/*.py"))
     imported = {name.replace(".", "/") + ".py" for name in re.findall(r"^from cqs\.(\S+)", code, re.MULTILINE)}
     assert {"kernels/compiled/*.py", *imported} == set(loading._SOURCES)
+
+
+def _cached_function(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(config, "CACHE_DIR", str(folder))
+    return compiled(int64())(lambda: 7)
+
+
+def test_processors_that_share_a_cache_share_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If both compile at once, each takes the first free number for its code, and one would run that of the other."""
+    _cached_function(tmp_path, monkeypatch)
+    codegen = cpu_target.target_context.codegen()
+    system, _, features = codegen.magic_tuple()
+    monkeypatch.setattr(type(codegen), "magic_tuple", lambda self: (system, "another", features))
+    _cached_function(tmp_path, monkeypatch)
+    assert sorted(path.suffix for path in tmp_path.glob("*/*")) == [".nbc", ".nbc", ".nbi", ".nbi"]

@@ -9,6 +9,7 @@ from importlib import resources
 from pathlib import Path
 
 from numba.core.caching import CompileResultCacheImpl, FunctionCache
+from numba.core.registry import cpu_target
 from numba.core.runtime import rtsys
 
 from . import DTYPE
@@ -42,8 +43,13 @@ class _Files(CompileResultCacheImpl):
 
     @property
     def filename_base(self):
-        """How the names of a function's files begin."""
-        return f"{super().filename_base}.{DTYPE}.{_version()}"
+        """How the names of a function's files begin.
+
+        Numba numbers the files for different processors without a lock. Machines that compile at the same time in a
+        shared folder would take the same number, and one of them would later load the instructions of the other.
+        """
+        processor = hashlib.sha256(repr(cpu_target.target_context.codegen().magic_tuple()).encode()).hexdigest()[:8]
+        return f"{super().filename_base}.{DTYPE}.{_version()}.{processor}"
 
 
 class QuickCache(FunctionCache):
