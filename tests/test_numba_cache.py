@@ -76,3 +76,15 @@ def test_processors_that_share_a_cache_share_no_file(tmp_path: Path, monkeypatch
     monkeypatch.setattr(type(codegen), "magic_tuple", lambda self: (system, "another", features))
     _cached_function(tmp_path, monkeypatch)
     assert sorted(path.suffix for path in tmp_path.glob("*/*")) == [".nbc", ".nbc", ".nbi", ".nbi"]
+
+
+@pytest.mark.parametrize("suffix", ["nbi", "nbc"])
+@pytest.mark.parametrize("n_bytes", [0, 40])
+def test_a_file_that_was_cut_short_is_replaced(
+    suffix: str, n_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _cached_function(tmp_path, monkeypatch)
+    [file] = tmp_path.glob(f"*/*.{suffix}")
+    os.truncate(file, n_bytes)
+    functions = [_cached_function(tmp_path, monkeypatch) for _ in range(2)]
+    assert [(function(), len(function.stats.cache_hits)) for function in functions] == [(7, 0), (7, 1)]

@@ -7,6 +7,7 @@ from fnmatch import fnmatch
 from functools import cache, partial
 from importlib import resources
 from pathlib import Path
+from pickle import UnpicklingError
 
 from numba.core.caching import CompileResultCacheImpl, FunctionCache
 from numba.core.registry import cpu_target
@@ -65,6 +66,9 @@ class QuickCache(FunctionCache):
         target_context.refresh = partial(rtsys.initialize, target_context)  # hides the method that imports
         try:
             return super().load_overload(sig, target_context)
+        except (EOFError, UnpicklingError):  # a file was cut short, as by a crash of the machine
+            self.flush()
+            return None
         finally:
             vars(target_context).pop("refresh", None)  # loading may import a module that loads a function itself
 
