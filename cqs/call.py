@@ -144,7 +144,7 @@ def prepare_call(
             place = choose_place(
                 problem, source, target, options, backend=backend, devices=devices, engine=engine,
                 default_engine=default_engine, memory=limit,
-                kernel=kernel if begun is None else begun.kernel(kernel, on_gpu),
+                kernel=kernel if begun is None else begun.kernel(kernel, on_gpu, is_run),
             )  # fmt: skip
             scheduler = Scheduler(workers, strategy, place.memory, place.setting)
             return place, cached_plan(scheduler, problem) if begun is None else begun.plan(scheduler, problem)

@@ -58,6 +58,14 @@ def test_a_job_that_was_started_with_numba_wants_it(qkv: Arrays, job: Path, monk
             cqs.attention(*qkv, job=job, kernel=kernel)
 
 
+def test_a_job_may_be_started_where_numba_does_not_work(
+    qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.jobs.job.unusable", lambda: "no folder for compiled code")
+    assert np.array_equal(cqs.attention(*qkv, workers=7, job=job), cqs.attention(*qkv, workers=7, kernel="numpy"))
+    assert JobDirectory(job).manifest().kernel == "numpy"
+
+
 def test_tasks_may_come_from_a_generator(qkv: Arrays, job: Path) -> None:
     assert cqs.work(*qkv, workers=7, job=job, tasks=(i for i in (1, 4))) == 5
     assert kept(job) == [1, 4]

@@ -70,7 +70,7 @@ class Job:
         job._check_identity()
         return job
 
-    def kernel(self, name: str, on_gpu: bool) -> str:
+    def kernel(self, name: str, on_gpu: bool, is_run: bool) -> str:
         """Return the kernel to use: the one that the job was begun with or, if it has not begun, the requested one.
 
         Parameters
@@ -79,6 +79,8 @@ class Job:
             Name of the requested kernel.
         on_gpu : bool
             Whether tasks run on a GPU.
+        is_run : bool
+            Whether the call will compute. Only then is Numba tried for a new job, which may have to compile.
 
         Raises
         ------
@@ -86,7 +88,7 @@ class Job:
             If another kernel was requested, or if the job's kernel needs a GPU or Numba, and there is none.
         """
         if self.manifest is None:
-            return name
+            return "numpy" if is_run and name == "auto" and not on_gpu and unusable() else name
         begun = self.manifest.kernel
         if Setting(kernel=begun).is_for_gpu and not on_gpu:
             rule, got = "be 'cupy', as when the job was started", f"none, and `{begun}` is a kernel for GPUs"
