@@ -1,6 +1,7 @@
 """`cqs doctor`: its findings and its advice."""
 
 import json
+import sys
 from dataclasses import replace
 from importlib.util import find_spec
 
@@ -10,7 +11,7 @@ from command_line import Run
 
 import cqs
 from cqs.backend.blas import BlasLibrary
-from cqs.cli.doctor import Facts, advice
+from cqs.cli.doctor import Facts, _facts, advice
 from cqs.kernels.numba.modules import uncacheable
 
 
@@ -94,3 +95,11 @@ def test_it_notices_that_numba_can_store_nothing(monkeypatch: pytest.MonkeyPatch
     assert remedy is not None
     assert "NUMBA_CACHE_DIR" in remedy
     assert any(remedy in line for line in advice(replace(facts(), numba_remedy=remedy)))
+
+
+def test_it_reports_a_numba_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("numba")
+    monkeypatch.delattr("numba.njit")
+    monkeypatch.delattr("llvmlite.binding")
+    monkeypatch.setitem(sys.modules, "llvmlite.binding", None)
+    assert any('"cqs-attention[numba]" -U' in line for line in advice(_facts()))

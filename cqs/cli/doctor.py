@@ -66,7 +66,7 @@ class Facts:
     has_amx : bool
         Whether the CPU has AMX; False if llvmlite is not installed.
     numba_remedy : str or None
-        What to do if Numba is installed, and cannot store compiled code.
+        What to do if Numba is installed, and cannot be imported or cannot store compiled code.
     """
 
     cqs: str
@@ -115,7 +115,7 @@ def advice(facts: Facts) -> list[str]:
         remedy = _OPTIONAL["numba"][2]
         remedies.append(f"Numba is not installed: {remedy} makes attention up to three times as fast.")
     if facts.numba_remedy is not None:
-        remedies.append(f"Numba cannot store compiled code, so a slower kernel computes: {facts.numba_remedy}.")
+        remedies.append(f"Numba cannot be used, so a slower kernel computes: {facts.numba_remedy}.")
     if facts.packages.get("torch") is not None and facts.packages.get("ml_dtypes", "") is None:
         remedy = _OPTIONAL["ml_dtypes"][2]
         remedies.append(f"ml_dtypes is not installed: {remedy} has torch's bfloat16 computed by the kernels for NumPy.")
@@ -186,10 +186,10 @@ def _facts() -> Facts:
 
 
 def _has_amx() -> bool:
-    if find_spec("llvmlite") is None:  # Numba depends on it
+    try:
+        from llvmlite import binding  # Numba depends on it
+    except (ImportError, OSError):
         return False
-    from llvmlite import binding
-
     return bool(binding.get_host_cpu_features().get("amx-bf16"))
 
 

@@ -36,16 +36,23 @@ def missing() -> str | None:
 
 
 def uncacheable() -> str | None:
-    """Return the remedy if Numba finds no folder for compiled code, without compiling any; None if it does."""
+    """Return the remedy if Numba cannot be imported or finds no folder for compiled code, without compiling any."""
     if missing() is not None:
         return None
-    from numba import njit
-
     try:
+        from numba import njit
+
         njit(cache=True)(missing)
-    except RuntimeError:
-        return _WRITABLE
+    except Exception as error:
+        return _remedy(str(error))
     return None
+
+
+def _remedy(error: str) -> str:
+    """Return what to do about an error of Numba."""
+    if "no locator available" not in error:  # Numba's words for a cache that it cannot write to
+        return f"{_INSTALL} -U"
+    return _WRITABLE
 
 
 def unusable() -> str | None:
@@ -124,9 +131,7 @@ def _uninterrupted(load: Callable[[], Loaded]) -> Loaded:
 
 @cache  # warn once, not for each module
 def _warn(error: str) -> None:
-    is_cache = "no locator available" in error  # Numba's words for a cache that it cannot write to
-    remedy = _WRITABLE if is_cache else f"{_INSTALL} -U"
-    message = f"Numba cannot be used ({error}), so another kernel computes: {remedy}, or give another `kernel`"
+    message = f"Numba cannot be used ({error}), so another kernel computes: {_remedy(error)}, or give another `kernel`"
     if (lacking := missing()) is not None:  # in this process; the plan was made where Numba works
         message = f"A plan for Numba is computed by another kernel, since {lacking}"
     warnings.warn(message, RuntimeWarning, stacklevel=3)
