@@ -12,6 +12,7 @@ from command_line import Run
 import cqs
 from cqs.backend.blas import BlasLibrary
 from cqs.cli.doctor import Facts, _facts, advice
+from cqs.kernels.numba import modules
 from cqs.kernels.numba.modules import uncacheable
 
 
@@ -103,3 +104,10 @@ def test_it_reports_a_numba_that_cannot_be_imported(monkeypatch: pytest.MonkeyPa
     monkeypatch.delattr("llvmlite.binding")
     monkeypatch.setitem(sys.modules, "llvmlite.binding", None)
     assert any('"cqs-attention[numba]" -U' in line for line in advice(_facts()))
+
+
+def test_it_knows_that_no_folder_helps_in_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("numba")
+    monkeypatch.setattr(modules, "__file__", "app.pyz/cqs/kernels/numba/modules.py")
+    monkeypatch.setattr(modules.missing, "__code__", modules.missing.__code__.replace(co_filename=modules.__file__))
+    assert "unpack" in str(uncacheable())

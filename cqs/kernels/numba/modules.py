@@ -52,7 +52,7 @@ def _remedy(error: str) -> str:
     """Return what to do about an error of Numba."""
     if "no locator available" not in error:  # Numba's words for a cache that it cannot write to
         return f"{_INSTALL} -U"
-    return _WRITABLE
+    return _WRITABLE if os.path.isfile(__file__) else "unpack or install cqs, so that its sources are files"
 
 
 def unusable() -> str | None:
