@@ -280,7 +280,8 @@ def _bar(columns: tuple[Any, ...], is_lasting: bool = False, is_quiet: bool = Fa
     from rich.console import Console
     from rich.progress import Progress as Bar
 
-    console = Console(stderr=True)
+    console: Any = Console(stderr=True)
+    console.on_broken_pipe = lambda: setattr(console, "quiet", True)  # rich would discard the caller's stdout, and exit
     is_hidden = is_quiet or not (is_lasting or console.is_terminal)
     # refresh in a thread if there are any; do not redirect stdout, which may be a pipe that is in use
     bar = Bar(

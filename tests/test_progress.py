@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from rich.console import Console
 
 import cqs
 from cqs.engines import LocalEngine
@@ -288,3 +289,15 @@ def test_what_takes_time_is_said_on_a_terminal_only(
         out, err = capsys.readouterr()
         assert out == ""
         assert ("compiling the kernel" in err) is is_terminal
+
+
+@pytest.mark.skipif(not hasattr(Console, "on_broken_pipe"), reason="older versions of rich raise the error")
+def test_a_bar_that_nobody_reads_any_more_does_not_end_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Pipe(io.StringIO):
+        def write(self, text: str) -> int:
+            raise BrokenPipeError
+
+    monkeypatch.setattr("sys.stderr", Pipe())
+    monkeypatch.setattr("sys.stdout", io.StringIO())  # which rich would redirect to the null device
+    x = np.ones((1, 8, 4), np.float32)
+    assert np.array_equal(cqs.attention(x, x, x, progress=True), cqs.attention(x, x, x))
