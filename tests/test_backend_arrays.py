@@ -1,5 +1,6 @@
 """Properties of arrays and errors of several libraries: memory layout, and whether an error means out of memory."""
 
+import math
 import sys
 from types import ModuleType
 from typing import Any
@@ -11,7 +12,7 @@ from numpy.lib.stride_tricks import as_strided
 
 import cqs
 from cqs.backend.arrays import is_out_of_memory, overlaps_itself
-from cqs.errors import OptionError
+from cqs.errors import BackendError, OptionError
 
 
 def test_tensors_that_overlap_themselves_are_refused_as_outputs() -> None:
@@ -70,3 +71,14 @@ def test_errors_are_known_without_libraries_that_are_not_loaded(monkeypatch: pyt
     assert not is_out_of_memory(RuntimeError())
     assert not is_out_of_memory(KeyError("cudaErrorMemoryAllocation"))
     assert "torch" not in sys.modules
+
+
+def test_an_array_with_a_namespace_and_no_device_is_refused() -> None:
+    class OfMlx:
+        shape, ndim, dtype = (2, 5, 4), 3, np.dtype("float32")
+
+        def __array_namespace__(self, api_version: str | None = None) -> ModuleType:
+            return math
+
+    with pytest.raises(BackendError, match=r"`q` must .* and `device` .*got OfMlx; convert it, as in `np.asarray"):
+        cqs.attention(OfMlx(), OfMlx(), OfMlx())

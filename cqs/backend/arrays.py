@@ -86,20 +86,20 @@ def namespace_of(**arrays: Array) -> Namespace:
             remedy = f"fill it, as in `{name}.filled(0)`, and hide masked keys by `mask`, True where a key is seen"
             raise BackendError.of(name, "be an array without a mask of its own", "MaskedArray", remedy)
         try:
-            xp = _namespace(array)
-        except TypeError:
+            xp, place = _namespace(array), None if is_jax_array(array) else device(array)  # JAX moves arrays itself
+        except (TypeError, AttributeError):  # arrays of MLX have a namespace, but no device
             refuse_ref(name, array)
-            rule = "be an array of a library with an array-API namespace (NumPy, CuPy, torch, ...)"
+            rule = "be an array of a library with the array API and `device` (NumPy, CuPy, torch, ...)"
             remedy = f"convert it, as in `{'x.toarray()' if hasattr(array, 'toarray') else 'np.asarray(x)'}`"
             raise BackendError.of(name, rule, type(array).__name__, remedy) from None
         if name == first:
-            namespace = xp
+            namespace, first_place = xp, place
         elif xp is not namespace:
             rule = f"be of the same library as `{first}`, {_library(reference)}"
             raise BackendError.of(name, rule, _library(array), "convert one of them; nothing is moved silently")
-        elif not is_jax_array(array) and device(array) != device(reference):  # JAX moves arrays, or refuses, itself
-            rule = f"be on the device of `{first}`, {device(reference)}"
-            raise BackendError.of(name, rule, device(array), "move one of them; nothing is moved silently")
+        elif place != first_place:
+            rule = f"be on the device of `{first}`, {first_place}"
+            raise BackendError.of(name, rule, place, "move one of them; nothing is moved silently")
     return namespace
 
 
