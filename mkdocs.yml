@@ -61,6 +61,7 @@ nav:
       - Masks and scores: how-to/masks-and-scores.md
       - Coming from another library: how-to/coming-from-other-libraries.md
       - Attention larger than memory: how-to/larger-than-memory.md
+      - Models of PyTorch: how-to/pytorch.md
       - Models of Hugging Face: how-to/huggingface.md
       - JAX: how-to/jax.md
       - Decoding: how-to/decoding.md
