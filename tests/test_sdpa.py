@@ -130,6 +130,17 @@ def test_everything_is_restored_and_compiled_graphs_are_kept_apart() -> None:
     assert state() == before
 
 
+def test_blocks_may_end_in_the_order_in_which_they_began_as_in_two_threads() -> None:
+    before = state()
+    with replace_sdpa() as first, replace_sdpa(memory=1) as second:
+        during = state()
+        first.close()
+        assert state()[::2] == during[::2]
+        assert state()[1].count("cqs") == 1
+        second.close()
+    assert state() == before
+
+
 def test_it_compiles_to_one_graph() -> None:
     def layer(attend: Callable[..., Any], q: Any, k: Any, seen: Any) -> Any:
         return attend(q.transpose(1, 2), k, k, seen, is_causal=True).transpose(1, 2).view(*q.shape[:2], -1)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import ExitStack
 from importlib import import_module
+from threading import Lock
 from typing import Any, Never
 
 from cqs.autograd.sdpa import scaled_dot_product_attention
@@ -12,6 +13,10 @@ from cqs.errors import BackendError, refuse_unknown
 from cqs.schedule import Scheduler
 
 __all__ = ["replace_sdpa"]
+
+_replacements: list[Callable[..., Any]] = []  # those that are not closed yet; the last one is in place
+_originals = ExitStack()  # restores PyTorch when none is left
+_lock = Lock()
 
 
 def replace_sdpa(
@@ -33,6 +38,7 @@ def replace_sdpa(
     -------
     ExitStack
         Context manager that restores PyTorch's function at the end of a `with` block, or by its method `close`.
+        While several are open, the newest applies. They may be closed in any order.
 
     Raises
     ------
@@ -64,32 +70,52 @@ def replace_sdpa(
     def replacement(*arguments: Any, **named: Any) -> Any:  # not a `partial`: `torch.compile` asks for its name
         return scaled_dot_product_attention(*arguments, **(options | named))
 
-    with ExitStack() as undo:
-        undo.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
-        torch.backends.mha.set_fastpath_enabled(False)
-        settings: Any = getattr(torch.compiler, "config", None)
-        if hasattr(settings, "cache_key_tag"):  # not in old versions
-            _set(undo, settings, "cache_key_tag", f"{settings.cache_key_tag} cqs {options}")
-        _keep_causal_masks(undo, torch.nn.functional.scaled_dot_product_attention, replacement)
-        _set(undo, torch.nn.functional, "scaled_dot_product_attention", replacement)
-        return undo.pop_all()
+    undo = ExitStack()
+    _add(torch, replacement)
+    undo.callback(_remove, torch, replacement)
+    settings: Any = getattr(torch.compiler, "config", None)
+    if hasattr(settings, "cache_key_tag"):  # not in old versions
+        tag = f" cqs {options}"
+        settings.cache_key_tag += tag
+        undo.callback(lambda: setattr(settings, "cache_key_tag", "".join(settings.cache_key_tag.rsplit(tag, 1))))
+    return undo
 
 
-def _keep_causal_masks(undo: ExitStack, replaced: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+def _add(torch: Any, replacement: Callable[..., Any]) -> None:
+    functional, layers = torch.nn.functional, torch.backends.mha
+    with _lock:
+        if not _replacements:
+            _keep_causal_masks(functional)
+            _originals.callback(layers.set_fastpath_enabled, layers.get_fastpath_enabled())
+            _originals.callback(
+                setattr, functional, "scaled_dot_product_attention", functional.scaled_dot_product_attention
+            )
+        _replacements.append(replacement)
+        layers.set_fastpath_enabled(False)
+        functional.scaled_dot_product_attention = replacement
+
+
+def _remove(torch: Any, replacement: Callable[..., Any]) -> None:
+    """End a replacement. It need not be the last one: the `with` blocks of two threads end in any order."""
+    with _lock:
+        _replacements.remove(replacement)
+        if _replacements:
+            torch.nn.functional.scaled_dot_product_attention = _replacements[-1]
+        else:
+            _originals.close()
+
+
+def _keep_causal_masks(functional: Any) -> None:
     """Keep `causal_lower_right` working for code that still calls the replaced function, having imported it by name.
 
     Such a mask only recognises the function that `torch.nn.functional` has. Any other gets uninitialised numbers.
     """
     masks = import_module("torch.nn.attention.bias").CausalBias
-    handle = masks.__torch_function__
+    handle, replaced = masks.__torch_function__, functional.scaled_dot_product_attention
 
     def handled(_: type, function: Any, *arguments: Any, **named: Any) -> Any:
-        return handle(replacement if function is replaced else function, *arguments, **named)
+        function = functional.scaled_dot_product_attention if function is replaced else function
+        return handle(function, *arguments, **named)
 
-    undo.callback(setattr, masks, "__torch_function__", vars(masks)["__torch_function__"])
+    _originals.callback(setattr, masks, "__torch_function__", vars(masks)["__torch_function__"])
     masks.__torch_function__ = classmethod(handled)
-
-
-def _set(undo: ExitStack, module: Any, name: str, value: object) -> None:
-    undo.callback(setattr, module, name, getattr(module, name))
-    setattr(module, name, value)
