@@ -141,6 +141,14 @@ def test_blocks_may_end_in_the_order_in_which_they_began_as_in_two_threads() -> 
     assert state() == before
 
 
+def test_tables_that_pytorch_makes_once_hold_its_own_function() -> None:
+    torch.overrides.get_testing_overrides.cache_clear()
+    torch.overrides._get_overridable_functions.cache_clear()
+    with replace_sdpa():  # `torch.compile` asks for this one, and ignores function modes for what is not in it
+        assert theirs in torch.overrides.get_overridable_functions()[torch.nn.functional]
+        assert theirs in torch.overrides.get_testing_overrides()
+
+
 def test_it_compiles_to_one_graph() -> None:
     def layer(attend: Callable[..., Any], q: Any, k: Any, seen: Any) -> Any:
         return attend(q.transpose(1, 2), k, k, seen, is_causal=True).transpose(1, 2).view(*q.shape[:2], -1)

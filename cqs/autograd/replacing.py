@@ -85,6 +85,7 @@ def _add(torch: Any, replacement: Callable[..., Any]) -> None:
     functional, layers = torch.nn.functional, torch.backends.mha
     with _lock:
         if not _replacements:
+            torch.overrides.get_overridable_functions()  # a table that is made once, and must hold PyTorch's function
             _keep_causal_masks(functional)
             _originals.callback(layers.set_fastpath_enabled, layers.get_fastpath_enabled())
             _originals.callback(
