@@ -168,6 +168,8 @@ def test_it_compiles_to_one_graph() -> None:
         ({"key": X.numpy()}, BackendError, "`key` must be a torch tensor"),
         ({"attn_mask": Causal()}, BackendError, "`attn_mask` must be a torch tensor, got Causal"),
         ({"attn_mask": torch.ones(5, 5, dtype=torch.int64)}, DTypeError, "`attn_mask` must be booleans, or numbers"),
+        ({"attn_mask": torch.ones(2, 5, 5)}, ShapeError, r"`attn_mask` must broadcast .* \(4, 5, 5\), got shape \(2,"),
+        ({"attn_mask": torch.ones(1, 4, 5, 5) > 0}, ShapeError, "`attn_mask` must broadcast"),
         ({"softcap": 5.0}, UnknownOptionError, "`softcap` must be an option of `scaled_dot_product_attention`"),
     ],
 )

@@ -75,8 +75,9 @@ def scaled_dot_product_attention(
         refuse_unknown(scaled_dot_product_attention, unknown)
     _check_tensors(attn_mask, query=query, key=key, value=value)
     true_or_false("enable_gqa", enable_gqa, "True lets query heads share keys")
+    q, k, v = _broadcast(query, key, value, enable_gqa)
     out = attention(
-        *_broadcast(query, key, value, enable_gqa), **_hiding(attn_mask, is_causal), scale=scale, dropout_p=dropout_p,
+        q, k, v, **_hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2])), scale=scale, dropout_p=dropout_p,
         workers=workers, memory=memory, engine=engine, strategy=strategy,
     )  # fmt: skip
     if query.ndim == out.ndim == 4 and query.stride(1) < query.stride(2):
@@ -123,12 +124,16 @@ def _expanded(x: Array, leading: tuple[int, ...]) -> Array:
     return x if x.shape[:-2] == leading else x.expand(*leading, -1, -1)
 
 
-def _hiding(attn_mask: Array | None, is_causal: bool) -> dict[str, Any]:
-    """Return the options of `attention` that `attn_mask` and `is_causal` stand for."""
+def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) -> dict[str, Any]:
+    """Return the options of `attention` that `attn_mask` and `is_causal` stand for, for scores of this shape."""
     import torch
 
     if attn_mask is None or is_causal_bias(attn_mask):
         return {"mask": attn_mask, "is_causal": is_causal}
+    pairs = zip(attn_mask.shape[::-1], shape[::-1], strict=False)
+    if attn_mask.ndim > len(shape) or any(n != m and n != 1 for n, m in pairs):
+        rule, got = f"broadcast to (..., T, S) = {shape}", f"shape {tuple(attn_mask.shape)}"
+        raise ShapeError.of("attn_mask", rule, got, "axes of length 1 stand for all, as in `padding[:, None, None]`")
     if is_causal and attn_mask.dtype == torch.bool:  # `Causal() & attn_mask` could not be compiled
         attn_mask = torch.where(attn_mask, 0.0, -torch.inf)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
