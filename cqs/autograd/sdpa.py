@@ -58,18 +58,21 @@ def scaled_dot_product_attention(
     Returns
     -------
     tensor, `(..., T, E)`
-        Output in the dtype of `query`, with gradients. A query that sees no key gets 0.
+        Output in the dtype of `query` or of `torch.autocast`, with gradients. A query that sees no key gets 0.
 
     Raises
     ------
     ShapeError, DTypeError, OptionError, BackendError, QuorumError, BudgetError
-        If the leading axes do not broadcast, and in the cases in which `cqs.autograd.attention` raises them.
+        If the leading axes or the mask do not broadcast, and in the cases in which `cqs.autograd.attention` does.
 
     Notes
     -----
     The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
-    in the broadcast shape before they are summed. Unlike PyTorch's function, it takes no nested tensors and has no
-    second derivatives. Dropout follows `torch.manual_seed`, but drops other weights than PyTorch would.
+    in the broadcast shape before they are summed. A boolean mask beside `is_causal` is copied, as numbers, and so are
+    keys and values with different numbers of heads.
+
+    Unlike PyTorch's function, it takes no nested tensors and has no second derivatives. Dropout follows
+    `torch.manual_seed`, but drops other weights than PyTorch would.
     """
     if unknown:
         refuse_unknown(scaled_dot_product_attention, unknown)
