@@ -88,6 +88,7 @@ def test_dropout_follows_the_seed_of_pytorch() -> None:
     got = ours(q, q, q, None, 0.5)
     torch.manual_seed(1)
     assert torch.equal(got, cqs.autograd.attention(q, q, q, dropout_p=0.5))
+    assert torch.equal(ours(q, q, q, dropout_p=False), ours(q, q, q))
 
 
 def transformer() -> tuple[Any, Callable[[], Any]]:

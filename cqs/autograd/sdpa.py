@@ -78,6 +78,7 @@ def scaled_dot_product_attention(
         refuse_unknown(scaled_dot_product_attention, unknown)
     _check_tensors(attn_mask, query=query, key=key, value=value)
     true_or_false("enable_gqa", enable_gqa, "True lets query heads share keys")
+    dropout_p = 0.0 if dropout_p is False else dropout_p  # as from `self.training and self.p`
     q, k, v = _broadcast(query, key, value, enable_gqa)
     out = attention(
         q, k, v, **_hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2])), scale=scale, dropout_p=dropout_p,
