@@ -237,6 +237,12 @@ def test_what_has_no_gradient_is_refused() -> None:
         attention(*[x.to("meta")] * 3)
 
 
+def test_a_learned_mask_is_told_to_be_a_bias() -> None:
+    x = torch.randn(2, 5, 8)
+    with pytest.raises(DTypeError, match=r"`mask` must be of type bool, .* `bias`"):
+        attention(x, x, x, mask=torch.zeros(5, 5, requires_grad=True))
+
+
 @pytest.mark.parametrize("name", ["scale", "softcap"])
 def test_numbers_that_would_get_no_gradient_are_refused(name: str) -> None:
     q, learned = torch.randn(2, 50, 8), torch.tensor(0.5, requires_grad=True)

@@ -150,8 +150,8 @@ def attention(
         "engine": engine, "strategy": strategy, "score_mod": score_mod,
     }  # fmt: skip
     is_plain = dropout_p == 0 and score_mod is None and memory is None  # a budget counts other arrays there
-    if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias)):  # saves a third of a short call
-        return cqs.api.attention(
+    if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask):
+        return cqs.api.attention(  # saves a third of a short call
             q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, **keywords
         )
     problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated
