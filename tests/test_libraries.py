@@ -101,6 +101,16 @@ def test_tensors_that_only_torch_can_read_are_refused() -> None:
             cqs.attention(x, odd, x)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_tensors_inside_functionalize_are_refused(dtype: str) -> None:
+    torch = pytest.importorskip("torch")
+    if dtype == "bfloat16":
+        pytest.importorskip("ml_dtypes")  # else PyTorch computes
+    x = torch.randn(1, 30, 8, dtype=getattr(torch, dtype))
+    with pytest.raises(BackendError, match=r"`v` must be an array whose numbers can be read, got .*functionalize"):
+        torch.func.functionalize(lambda v: cqs.attention(x, x, v))(x)
+
+
 def test_functions_of_scores_are_given_tensors() -> None:
     torch = pytest.importorskip("torch")
     q, k, v = (torch.randn(1, 40, 8) for _ in "qkv")

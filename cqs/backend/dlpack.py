@@ -216,6 +216,8 @@ def _alias(tensor: Array) -> Array:
     """
     import torch
 
+    if torch._is_functional_tensor(tensor):  # `numpy()` would return arbitrary numbers
+        raise BufferError("it has no memory inside `torch.func.functionalize`")
     if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
         return tensor  # which may have no memory of its own
     if tensor.is_neg() or tensor.is_conj() or tensor._is_zerotensor():  # DLPack would lose these marks
