@@ -56,10 +56,13 @@ def test_outputs_of_16_bits_are_the_rounded_sums(dtype: Any, workers: int, order
     assert out.tobytes() == wide.astype(dtype).tobytes()
 
 
-def test_outputs_and_gradients_are_rounded_by_compiled_code(dtype: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("progress", [None, False], ids=["shortcut", "tiler"])
+def test_outputs_and_gradients_are_rounded_by_compiled_code(
+    dtype: Any, progress: bool | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     narrowing: Any = numba_modules.compiled("narrowing")
     n_rows, round_rows = [], narrowing.round_rows
     monkeypatch.setattr(narrowing, "round_rows", lambda *x: n_rows.append(x[-1]) or round_rows(*x))
     q, k = (RNG.standard_normal((2, n, 20), dtype=np.float32).astype(dtype) for n in (30, 50))
-    cqs.attention_backward(q, q, k, k, *cqs.attention(q, k, k, return_lse=True))
+    cqs.attention_backward(q, q, k, k, *cqs.attention(q, k, k, return_lse=True, progress=progress))
     assert n_rows == [30, 30, 50, 50]
