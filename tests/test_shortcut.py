@@ -10,13 +10,13 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from engine_cases import blas_threads
 from hypothesis import given
 from hypothesis import strategies as st
 from problems import DTYPES
 
 import cqs
 import cqs.shortcut
-from cqs.backend.blas import blas_libraries
 from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, UnknownOptionError
 from cqs.kernels import KERNELS, numpy_threads
 from cqs.masks import Causal, Documents, KeyLengths, Random, SlidingWindow
@@ -139,7 +139,7 @@ def test_blas_has_one_thread_where_the_numpy_kernel_steps_in(monkeypatch: pytest
     run, limits = numpy_threads.Call.run, set()
 
     def noting(*arguments: Any) -> None:
-        limits.update(library.n_threads for library in blas_libraries())
+        limits.update(blas_threads())
         run(*arguments)
 
     monkeypatch.setattr(numpy_threads.Call, "run", noting)
