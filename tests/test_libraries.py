@@ -109,6 +109,8 @@ def test_tensors_inside_functionalize_are_refused(dtype: str) -> None:
     x = torch.randn(1, 30, 8, dtype=getattr(torch, dtype))
     with pytest.raises(BackendError, match=r"`v` must be an array whose numbers can be read, got .*functionalize"):
         torch.func.functionalize(lambda v: cqs.attention(x, x, v))(x)
+    with pytest.raises(BackendError, match=r"`mask` must be an array that NumPy can read, got .*functionalize"):
+        torch.func.functionalize(lambda mask: cqs.attention(x, x, x, mask=mask))(torch.eye(30, dtype=torch.bool))
 
 
 def test_functions_of_scores_are_given_tensors() -> None:

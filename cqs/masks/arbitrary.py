@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from array_api_compat import is_array_api_obj, is_jax_array
+from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast
 from cqs.checks import refuse_distributed, refuse_ref
@@ -273,6 +273,9 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     if isinstance(array, np.ma.MaskedArray):
         rule, remedy = "be an array without a mask of its own", "join that to it, as in `x.filled(False)`"
         raise BackendError.of(name, rule, "MaskedArray", remedy)
+    if is_torch_array(array) and sys.modules["torch"]._is_functional_tensor(array):  # NumPy would get arbitrary numbers
+        rule, got = "be an array that NumPy can read", "a tensor inside `torch.func.functionalize`"
+        raise BackendError.of(name, rule, got, "make it outside")
     try:
         return np.asarray(array)
     except (TypeError, ValueError, RuntimeError) as error:
