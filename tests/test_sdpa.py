@@ -160,6 +160,17 @@ def test_it_compiles_to_one_graph() -> None:
     torch.testing.assert_close(*(with_gradients(f(q, k, seen), [q, k]) for f in (compiled, partial(layer, ours))))
 
 
+def test_it_is_exported_for_any_batch_if_the_queries_have_none() -> None:
+    class Pooling(torch.nn.Module):
+        def forward(self, q: Any, k: Any, seen: Any) -> Any:
+            return ours(q, k, k, seen)
+
+    q, B, S = torch.randn(3, 5, 4), torch.export.Dim("B"), torch.export.Dim("S")
+    first, later = ((torch.randn(b, 1, s, 4), torch.randn(b, 1, 1, s) > -1) for b, s in ((2, 7), (3, 9)))
+    exported = torch.export.export(Pooling(), (q, *first), dynamic_shapes=(None, {0: B, 2: S}, {0: B, 3: S}))
+    torch.testing.assert_close(exported.module()(q, *later), theirs(q, later[0], *later))
+
+
 @pytest.mark.parametrize(
     ("changes", "error", "words"),
     [

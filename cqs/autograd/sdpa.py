@@ -1,12 +1,11 @@
 """A replacement for PyTorch's `scaled_dot_product_attention`: its arguments are translated to those of `attention`."""
 
-from collections.abc import Sequence
 from concurrent.futures import Executor
-from itertools import zip_longest
 from math import lcm
-from typing import Any, Never
+from typing import Any, Never, cast
 
 from cqs.autograd.call import attention
+from cqs.broadcasting import broadcasts
 from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
@@ -105,27 +104,21 @@ def _check_tensors(attn_mask: Any, **tensors: Any) -> None:
 
 def _broadcast(q: Array, k: Array, v: Array, enable_gqa: bool) -> tuple[Array, Array, Array]:
     """Return q, k and v with a heads axis and the same batch axes. Heads that share keys keep sharing them."""
-    given = q, k, v
+    import torch
+
+    given, common = (q, k, v), cast(Any, torch.broadcast_shapes)
     q, k, v = (x if x.ndim > 2 else x[None] for x in given)
     of_keys, of_values = k.shape[-3], v.shape[-3]
     if enable_gqa and of_keys != of_values and min(of_keys, of_values) > 1:
         k, v = (x.repeat_interleave(lcm(of_keys, of_values) // x.shape[-3], dim=-3) for x in (k, v))
-    *batch, G = _common(k.shape[:-2], v.shape[:-2], given)
-    *batch, H = _common(q.shape[:-2], (*batch, 1 if enable_gqa else G), given)
-    return _expanded(q, (*batch, H)), _expanded(k, (*batch, G)), _expanded(v, (*batch, G))
-
-
-def _common(one: Sequence[int], other: Sequence[int], given: tuple[Array, ...]) -> list[int]:
-    """Return the shape that two broadcast to. `torch.broadcast_shapes` would import SymPy."""
-    pairs = list(zip_longest(one[::-1], other[::-1], fillvalue=1))[::-1]
-    if any(n != m and n != 1 and m != 1 for n, m in pairs):
+    try:
+        *batch, G = common(k.shape[:-2], v.shape[:-2])
+        *batch, H = common(q.shape[:-2], (*batch, 1 if enable_gqa else G))
+    except RuntimeError:
         rule, got = "have leading axes that broadcast with those of `key` and `value`", [tuple(x.shape) for x in given]
-        raise ShapeError.of("query", rule, f"shapes {got}", "if query heads share keys, give `enable_gqa=True`")
-    return [m if n == 1 else n for n, m in pairs]
-
-
-def _expanded(x: Array, leading: tuple[int, ...]) -> Array:
-    return x if x.shape[:-2] == leading else x.expand(*leading, -1, -1)
+        remedy = "if query heads share keys, give `enable_gqa=True`"
+        raise ShapeError.of("query", rule, f"shapes {got}", remedy) from None
+    return q.expand(*batch, H, -1, -1), k.expand(*batch, G, -1, -1), v.expand(*batch, G, -1, -1)
 
 
 def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) -> dict[str, Any]:
@@ -134,8 +127,7 @@ def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) ->
 
     if attn_mask is None or is_causal_bias(attn_mask):
         return {"mask": attn_mask, "is_causal": is_causal}
-    pairs = zip(attn_mask.shape[::-1], shape[::-1], strict=False)
-    if attn_mask.ndim > len(shape) or any(n != m and n != 1 for n, m in pairs):
+    if not broadcasts(attn_mask.shape, shape):
         rule, got = f"broadcast to (..., T, S) = {shape}", f"shape {tuple(attn_mask.shape)}"
         raise ShapeError.of("attn_mask", rule, got, "axes of length 1 stand for all, as in `padding[:, None, None]`")
     if is_causal and attn_mask.dtype == torch.bool:  # `Causal() & attn_mask` could not be compiled
