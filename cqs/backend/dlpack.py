@@ -230,6 +230,6 @@ def _alias(tensor: Array) -> Array:
 def _numpy_as_tensor(array: Array) -> Array:
     import torch
 
-    if array.dtype.type.__name__ != "bfloat16":  # `dtype.name` takes ten times as long
+    if array.dtype.name != "bfloat16":
         return torch.from_numpy(array)
     return torch.from_numpy(array.view("int16")).view(torch.bfloat16)

@@ -19,7 +19,6 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
     `instead` is a function of the same arguments that may be traced, by `torch.compile` or by a mode that records what
     PyTorch does. If it returns anything but None, the function itself is not called.
     """
-    disabled: list[Callable[..., Any]] = []  # holds `compiler.disable(function)`, which takes 50 us to make
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -30,12 +29,9 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
             result = instead(*args, **kwargs)
             if result is not None:
                 return result
-        if is_compiling:
-            return compiler.disable(function)(*args, **kwargs)
         # `torch.compile` may also have given up on this function, and still trace those that it calls
-        if not disabled and hasattr(compiler, "disable") and _is_compiler_imported():
-            disabled.append(compiler.disable(function))
-        return (disabled[0] if disabled else function)(*args, **kwargs)
+        may_be_traced = is_compiling or (hasattr(compiler, "disable") and _is_compiler_imported())
+        return (compiler.disable(function) if may_be_traced else function)(*args, **kwargs)
 
     return cast(Function, call)
 
