@@ -149,9 +149,10 @@ def attention(
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "engine": engine, "strategy": strategy, "score_mod": score_mod,
     }  # fmt: skip
-    is_plain = dropout_p == 0 and score_mod is None and memory is None  # a budget counts other arrays there
+    # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
+    is_plain = dropout_p == 0 and score_mod is None and memory is None
     if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask):
-        return cqs.api.attention(  # saves a third of a short call
+        return cqs.api.attention(
             q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, **keywords
         )
     problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated

@@ -149,7 +149,9 @@ def _implied_mask(module: Any, T: int, S: int, is_causal: bool | None, window: A
 def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask | Array | None, Array | None]:
     """Return mask and bias as cqs takes them: a mask of numbers is a part of the bias."""
     mask, added = mask_or_bias("attention_mask", mask) if is_tensor(mask) else (mask, None)
-    return mask, bias if added is None else added if bias is None else bias + added
+    if added is None:
+        return mask, bias
+    return None, added if bias is None else bias + added
 
 
 def _both(mask: Mask | Array | None, other: Mask | Array) -> Mask | Array:
