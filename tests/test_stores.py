@@ -43,6 +43,20 @@ def test_an_output_that_is_an_input_is_found_in_any_store() -> None:
     assert np.array_equal(group["k"][:], K)
 
 
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("is_in_dask", [False, True])
+def test_an_output_that_is_an_input_is_found_at_another_address(version: int, is_in_dask: bool, tmp_path: Path) -> None:
+    stored(tmp_path / "inner", zarr_format=version, attributes={"mine": 1})
+    k = zarr.open_array(Renaming(zarr.storage.LocalStore(tmp_path)), path="k", mode="r+")
+    k = pytest.importorskip("dask.array").from_zarr(k) if is_in_dask else k
+    with pytest.raises(OptionError, match="`out` must not be an input: `k` is still read while it is written"):
+        cqs.attention(Q, k, V, out=zarr.open_array(tmp_path / "inner" / "k"))
+    kept = zarr.open_array(tmp_path / "inner" / "k")
+    assert np.array_equal(kept[:], K)
+    assert dict(kept.attrs) == {"mine": 1}
+    np.testing.assert_allclose(cqs.attention(Q, k, V, out=zarr.open_array(tmp_path / "inner" / "v")), EXACT, atol=1e-5)
+
+
 def test_an_output_that_is_an_input_is_found_under_other_names_of_hdf5(tmp_path: Path, h5py: Any) -> None:
     with h5py.File(tmp_path / "x.h5", "w") as file:
         for name, x in zip("qkv", (Q, K, V), strict=True):

@@ -10,7 +10,7 @@ from typing import Any
 
 from cqs.errors import SourceError
 
-__all__ = ["mark", "refuse_unfinished"]
+__all__ = ["mark", "refuse_unfinished", "run_of"]
 
 NAME = "cqs"
 
@@ -20,6 +20,12 @@ def mark(attributes: object, is_complete: bool, as_text: bool, **more: str) -> N
     if isinstance(attributes, MutableMapping):
         value = {"complete": is_complete, **more}
         attributes[NAME] = json.dumps(value) if as_text else value
+
+
+def run_of(array: Any) -> str | None:
+    """Return the ID of the run that has marked a Zarr array as incomplete, if there is one."""
+    value = array.attrs.get(NAME)
+    return value.get("run") if isinstance(value, Mapping) else None
 
 
 def refuse_unfinished(array: Any, name: str) -> None:

@@ -1,7 +1,6 @@
 """Opening the inputs and the output that a caller passes: arrays, paths, or arrays on disk."""
 
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of
 from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, may_replace, output_chunks
-from cqs.sources.zarr_stores import is_zarr_path
+from cqs.sources.zarr_stores import is_zarr, is_zarr_path
 from cqs.sources.zarrs import ZarrInput
 from cqs.types import Array
 
@@ -96,7 +95,7 @@ def open_input(name: str, x: Any) -> Input:
         return _open_path(name, x)
     if not isinstance(x, np.ndarray) and isinstance(x, Input):  # this check is slow
         return x
-    if _is_zarr(x):
+    if is_zarr(x):
         return ZarrInput.of(x, name)
     if is_dask_array(x):  # computed slice by slice
         return SliceInput.of(x, name)
@@ -116,12 +115,6 @@ def _open_path(name: str, path: PathLike) -> Input:
     if remedy is not None:
         raise OptionError.of(name, "be an array, a .npy file or a Zarr array", os.fspath(path), remedy)
     return ZarrInput.open(path) if is_zarr_path(path) else NpyInput(path)
-
-
-def _is_zarr(x: object) -> bool:
-    """Whether an object is a Zarr array. This does not import Zarr: if there is an array, it has been imported."""
-    zarr: Any = sys.modules.get("zarr")
-    return zarr is not None and isinstance(x, zarr.Array)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,8 +162,8 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         return _file(out, problem, source)
     if isinstance(out, Output):
         return _written(out, problem, source, lambda: out)
-    if _is_zarr(out):
-        zarr_output = ZarrOutput.of(out)
+    if is_zarr(out):
+        zarr_output = ZarrOutput.of(out, **_by_name(source))
         return _written(zarr_output, problem, source, zarr_output.begin)
     try:
         namespace_of(out=out)

@@ -15,9 +15,9 @@ from cqs.sources.arrays import ArrayInput
 from cqs.sources.hdf5 import dataset_of, file_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.source import Input
-from cqs.sources.zarr_stores import directory_of
+from cqs.sources.zarr_stores import directory_of, is_zarr
 
-__all__ = ["is_in", "refuse_shared"]
+__all__ = ["is_in", "refuse_shared", "shared_error", "zarr_arrays_of"]
 
 
 def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") -> None:
@@ -45,8 +45,19 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
         arrays = [x for source in (array, *_sources_of(array)) for x in _with_viewed(source, out)]
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
         if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
-            rule = f"not be an input: `{name}` is still read while it is written"
-            raise OptionError.of(out_name, rule, str(places[0] if places else out), "write to another file")
+            raise shared_error(out_name, name, str(places[0] if places else out))
+
+
+def shared_error(out_name: str, name: str, where: str) -> OptionError:
+    """Return the error for an output that is the input `name`."""
+    rule = f"not be an input: `{name}` is still read while it is written"
+    return OptionError.of(out_name, rule, where, "write to another file")
+
+
+def zarr_arrays_of(x: Input) -> list[Any]:
+    """Return the Zarr arrays that an input is read from."""
+    array = getattr(x, "array", x)
+    return list(filter(is_zarr, (array, *_sources_of(array))))
 
 
 def _sources_of(array: Any) -> list[Any]:

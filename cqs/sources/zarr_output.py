@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
@@ -14,9 +15,11 @@ import numpy.typing as npt
 
 from cqs.errors import OutputError
 from cqs.sources.files import hold, reason_of, release, rename, unfinished_of
-from cqs.sources.marks import mark
+from cqs.sources.marks import mark, run_of
 from cqs.sources.on_disk import OnDisk
+from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
+from cqs.sources.source import Input
 from cqs.sources.zarr_stores import directory_of, import_zarr, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
@@ -61,16 +64,19 @@ class ZarrOutput(OnDisk):
         Array of shape `(*B, H, T, E)`, open for writing.
     layout : Layout
         Layout of the array, see `layout_of`.
+    inputs : mapping of str to Input
+        What is read while the array is written, by the names of the arguments.
     """
 
     array: Any
     layout: Layout
+    inputs: Mapping[str, Input] = field(default_factory=dict, kw_only=True)
     _run: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
 
     @classmethod
-    def of(cls, array: Any) -> Self:
+    def of(cls, array: Any, **inputs: Input) -> Self:
         """Wrap an array as an output. It is not modified before `begin`."""
-        return cls(array, layout_of(array, "out"))
+        return cls(array, layout_of(array, "out"), inputs=inputs)
 
     @property
     def where(self) -> str:
@@ -92,10 +98,18 @@ class ZarrOutput(OnDisk):
 
         Raises
         ------
+        OptionError
+            If the mark shows in an input, too. It is then taken back. An array in an object store has many addresses,
+            which cannot be compared.
         OutputError
             If the array cannot be written to.
         """
+        earlier = dict(read_again(self.array).attrs)
         self._mark(False)
+        for name, x in self.inputs.items():
+            if any(run_of(read_again(array)) == self._run for array in zarr_arrays_of(x)):
+                self.array.attrs.put(earlier)
+                raise shared_error("out", name, self.where)
         return self
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:

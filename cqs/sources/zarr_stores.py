@@ -4,6 +4,7 @@ Zarr reads a missing chunk as the fill value. So a process that does not see a s
 """
 
 import os
+import sys
 from copy import deepcopy
 from importlib import import_module
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any
 
 from cqs.errors import BackendError, SourceError
 
-__all__ = ["directory_of", "import_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
+__all__ = ["directory_of", "import_zarr", "is_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
 
 
 def import_zarr() -> ModuleType:
@@ -32,6 +33,12 @@ def import_zarr() -> ModuleType:
             f'Zarr arrays need zarr 3 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
         )
     return zarr
+
+
+def is_zarr(x: object) -> bool:
+    """Whether an object is a Zarr array. This does not import Zarr: if there is an array, it has been imported."""
+    zarr: Any = sys.modules.get("zarr")
+    return zarr is not None and isinstance(x, zarr.Array)
 
 
 def is_zarr_path(path: str | os.PathLike[str]) -> bool:
