@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from cqs.functions.signatures import takes
 from cqs.jobs import Job, ResumingEngine, chosen_tasks
 from cqs.machine import total_memory
 from cqs.masks import Mask
-from cqs.placing import Place, choose_place
+from cqs.placing import Place, choose_place, planned
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
@@ -146,8 +146,8 @@ def prepare_call(
                 default_engine=default_engine, memory=limit,
                 kernel=kernel if begun is None else begun.kernel(kernel, on_gpu, is_run),
             )  # fmt: skip
-            scheduler = Scheduler(workers, strategy, place.memory, place.setting)
-            return place, cached_plan(scheduler, problem) if begun is None else begun.plan(scheduler, problem)
+            plan_by = cached_plan if begun is None else begun.plan
+            return planned(place, lambda x: plan_by(Scheduler(workers, strategy, x.memory, x.setting), problem))
 
         open_job = None if job is None else Job.of(job, problem, scores, source, is_run=is_run)
         place, plan = decide(open_job)
@@ -157,11 +157,11 @@ def prepare_call(
         if is_run and place.memory is None and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
             check_memory(problem, lambda: plan.projected_bytes)
         if open_job is not None and is_run:
-            open_job = open_job.begin(plan)
+            open_job = replace(open_job, source=place.source).begin(plan)
             place, plan = decide(open_job)  # the plan may differ if another run has just begun the job
             chosen = chosen_tasks(tasks, len(plan))
         runner = place.engine if open_job is None else ResumingEngine(place.engine, open_job)
-        yield Call(plan, source, target, runner, scores, logits, hand_out, open_job, chosen)
+        yield Call(plan, place.source, place.target, runner, scores, logits, hand_out, open_job, chosen)
 
 
 def check_memory(p: AttentionProblem, projected: Callable[[], int]) -> None:

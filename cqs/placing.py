@@ -1,7 +1,8 @@
 """Choice of where a call is computed, on the CPU or on devices that inputs are copied to, and by which kernel."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -11,16 +12,18 @@ from cqs.backend import Device
 from cqs.backend.arrays import namespace_of
 from cqs.backend.choosing import chosen_devices, numbered
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
-from cqs.errors import OptionError
+from cqs.errors import BudgetError, OptionError
 from cqs.kernels import Request, choose_kernel
 from cqs.kernels.numpy_threads import is_blasable
 from cqs.problem import AttentionProblem
-from cqs.schedule import Setting
+from cqs.schedule import Plan, Setting
 from cqs.sources import ArrayInput, Input, InputSource, Target, cached_bytes, like_of
+from cqs.sources.remote import with_more_requests
 
-__all__ = ["Place", "choose_place"]
+__all__ = ["Place", "choose_place", "planned"]
 
 _SHARE_OF_FREE = 0.9  # of a device's free memory that a call may use by default
+_MOST_FOR_REQUESTS = 1 << 30  # bytes of chunks that are on their way from or to remote stores
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -35,11 +38,17 @@ class Place:
         Setting for the plan.
     memory : int or None
         Memory limit in bytes: the one that was given, or for devices most of the free memory.
+    source : InputSource
+        Inputs, which are read as the setting expects.
+    target : Target
+        Destination of the output, likewise.
     """
 
     engine: Engine
     setting: Setting
     memory: int | None
+    source: InputSource
+    target: Target
 
 
 def choose_place(
@@ -79,7 +88,7 @@ def choose_place(
         if memory is None:
             memory = int(min(device.free_bytes() for device in chosen) * _SHARE_OF_FREE)
         on_devices = setting(threads=1, in_flight=1, is_staged=True, devices=names, read_bytes=target.write_bytes)
-        return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory)
+        return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory, source, target)
     runner, is_staged = default_engine if engine is None else as_engine(engine), source.is_staged
     at_once = concurrency(runner, like, needs_little=memory is not None or is_staged)
     read_bytes = source.read_bytes + target.write_bytes
@@ -89,7 +98,35 @@ def choose_place(
         query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
         has_strided_keys=_is_strided(source.k) or _is_strided(source.v),
     )  # fmt: skip
-    return Place(runner, in_place, memory)
+    return Place(runner, in_place, memory, source, target)
+
+
+def planned(place: Place, plan_for: Callable[[Place], Plan]) -> tuple[Place, Plan]:
+    """Return the plan for a place, and the place with several requests at a time to remote stores, if there is room.
+
+    Requests get a third of what the budget leaves beside the output, unless the plan would lose threads by that.
+
+    Raises
+    ------
+    BudgetError
+        If the budget is too small even for one request at a time.
+    """
+    plan = plan_for(place)
+    if not (place.source.is_staged or place.target.stored):
+        return place, plan
+    setting, room = plan.setting, _MOST_FOR_REQUESTS
+    if place.memory is not None and not setting.devices:
+        room = min(room, (place.memory - plan.footprint.output) // 3)
+    more = with_more_requests(place.source, place.target, room // max(setting.in_flight, len(setting.devices)))
+    if more is not None:
+        source, target = more
+        needs = replace(place.setting, read_bytes=source.read_bytes + target.write_bytes)
+        eager = replace(place, setting=needs, source=source, target=target)
+        with suppress(BudgetError):
+            other = plan_for(eager)
+            if other.setting.n_cpus >= setting.n_cpus:
+                return eager, other
+    return place, plan
 
 
 def _is_strided(x: Input) -> bool:

@@ -69,7 +69,7 @@ def test_big_endian_numbers_are_converted(tmp_path: Path) -> None:
 
 
 @given(data=st.data())
-def test_pieces_are_every_element_of_a_slice_once_and_none_crosses_a_border(data: st.DataObject) -> None:
+def test_pieces_are_every_element_of_a_slice_once_and_meet_few_chunks(data: st.DataObject) -> None:
     shape = tuple(data.draw(st.lists(st.integers(1, 12), min_size=3, max_size=4)))
     chunk = tuple(data.draw(st.integers(1, n + 3)) for n in shape)
     start = data.draw(st.integers(0, shape[-2]))
@@ -82,11 +82,12 @@ def test_pieces_are_every_element_of_a_slice_once_and_none_crosses_a_border(data
     assert all(n % c == 0 for n, c in zip(box, chunk, strict=True))
     assert np.prod(box) <= max(most, np.prod(chunk))
     seen, count = np.zeros(shape, int), np.zeros([len(axis) for axis in bounds], int)
-    for own, part in pieces(bounds, box):
+    at_once = data.draw(st.integers(1, 9))
+    for own, part in pieces(bounds, box, at_once):
         assert seen[own].shape == count[part].shape
         seen[own] += 1
         count[part] += 1
-        assert all(s.start // n == (s.stop - 1) // n for s, n in zip(own, box, strict=True))
+        assert np.prod([(s.stop - 1) // n + 1 - s.start // n for s, n in zip(own, box, strict=True)]) <= at_once
     assert (count == 1).all()
     assert seen.sum() == count.size
     assert (seen[(*((...,) if lead is None else lead), slice(start, stop), slice(None))] == 1).all()

@@ -123,7 +123,9 @@ def _walk(x: Input, room: int) -> Iterator[tuple[tuple[slice, ...], Iterable[tup
     smaller if they would take more than half of `room`; the other half is for hashes.
     """
     *heads, n_tokens, width = x.shape
-    chunks = x.layout.read_box if isinstance(x, ZarrInput) else getattr(x, "chunk", None)
+    chunks = getattr(x, "chunk", None)
+    if isinstance(x, ZarrInput):
+        chunks = grown(x.chunk, x.shape, x.layout.n_read * prod(x.chunk))
     n_short = _NUMBERS_AT_ONCE // max(n_tokens * width, _LEAST_OF_A_HEAD)
     sizes = grown([1] * len(heads), heads, n_short) if chunks is None else chunks[: len(heads)]
     a_token = max(width * np.dtype(x.dtype).itemsize, 1)

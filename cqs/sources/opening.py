@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -135,6 +135,8 @@ class Target:
         Bytes of chunks that stay in memory between writes.
     chunk : tuple of int
         Shape of the parts that can only be written as a whole; see `Setting.out_chunk`.
+    stored : ZarrOutput or None
+        The output, if it is a Zarr array that exists already.
     """
 
     kind: Literal["new", "given", "written"]
@@ -143,6 +145,7 @@ class Target:
     write_bytes: int = 0
     cached_bytes: int = 0
     chunk: tuple[int, ...] = ()
+    stored: ZarrOutput | None = None
 
 
 def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Target:
@@ -164,7 +167,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         return _written(out, problem, source, lambda: out)
     if is_zarr(out):
         zarr_output = ZarrOutput.of(out, **_by_name(source))
-        return _written(zarr_output, problem, source, zarr_output.begin)
+        return replace(_written(zarr_output, problem, source, zarr_output.begin), stored=zarr_output)
     try:
         namespace_of(out=out)
     except BackendError:

@@ -47,15 +47,23 @@ def grown(chunk: Sequence[int], shape: Sequence[int], most: int) -> tuple[int, .
     return tuple(box)
 
 
-def pieces(bounds: tuple[range, ...], box: Sequence[int]) -> Iterator[tuple[Slices, Slices]]:
-    """Cut a slice at multiples of a box. Yield the index of each piece in the array, and its index in the slice."""
-    for cuts in product(*(_cuts(axis, size) for axis, size in zip(bounds, box, strict=True))):
+def pieces(bounds: tuple[range, ...], chunk: Sequence[int], at_once: int = 1) -> Iterator[tuple[Slices, Slices]]:
+    """Cut a slice between chunks, into pieces that meet at most `at_once` of them.
+
+    Yield the index of each piece in the array, and its index in the slice.
+
+    >>> [in_array for in_array, _ in pieces((range(15, 60),), (10,), at_once=3)]
+    [(slice(15, 40, None),), (slice(40, 60, None),)]
+    """
+    met = [-(-axis.stop // size) - axis.start // size for axis, size in zip(bounds, chunk, strict=True)]
+    counts = grown([1] * len(chunk), met, at_once)
+    for cuts in product(*map(_cuts, bounds, chunk, counts)):
         yield (
             tuple(slice(cut.start, cut.stop) for cut in cuts),
             tuple(slice(c.start - b.start, c.stop - b.start) for c, b in zip(cuts, bounds, strict=True)),
         )
 
 
-def _cuts(axis: range, size: int) -> list[range]:
-    first = axis.start - axis.start % size
-    return [range(max(at, axis.start), min(at + size, axis.stop)) for at in range(first, axis.stop, size)]
+def _cuts(axis: range, size: int, count: int) -> list[range]:
+    first, step = axis.start - axis.start % size, size * count
+    return [range(max(at, axis.start), min(at + step, axis.stop)) for at in range(first, axis.stop, step)]

@@ -156,7 +156,7 @@ class SliceInput(OnDisk):
         if not chunk or prod(met) <= _MOST_CHUNKS or file_of(dataset_of(array)) is None or stop > self.shape[-2]:
             return array[(*index, slice(start, stop), slice(None))]
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
-        for in_array, in_rows in pieces(bounds, grown(chunk, self.shape, _MOST_CHUNKS * prod(chunk))):
+        for in_array, in_rows in pieces(bounds, chunk, _MOST_CHUNKS):
             dataset_of(array).read_direct(rows, in_array, in_rows)
         return rows.reshape(shape_read(bounds, index))
 

@@ -122,7 +122,7 @@ class ZarrOutput(OnDisk):
         """
         bounds = bounds_of(self.shape, lead, start, stop)
         block = rows.reshape([len(axis) for axis in bounds])
-        for in_array, in_block in pieces(bounds, self.layout.write_box) if block.size else ():
+        for in_array, in_block in pieces(bounds, self.chunk, self.layout.n_written) if block.size else ():
             try:
                 self.array.set_basic_selection(in_array, block[in_block].astype(self.dtype, copy=False))
             except MemoryError:

@@ -13,7 +13,7 @@ from typing import Any
 
 from cqs.errors import BackendError, SourceError
 
-__all__ = ["directory_of", "import_zarr", "is_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
+__all__ = ["directory_of", "import_zarr", "is_remote", "is_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
 
 
 def import_zarr() -> ModuleType:
@@ -53,6 +53,13 @@ def directory_of(array: Any) -> Path | None:
     if "file" in _protocols(store):  # whose path may be relative, or begin with ~ or file://
         root = import_module("fsspec.core").strip_protocol(store.path)
     return Path(root) / array.path if isinstance(root, (str, Path)) else None
+
+
+def is_remote(array: Any) -> bool:
+    """Whether a Zarr array may be on another machine, so that each request for a chunk has to wait."""
+    storage, store = import_zarr().storage, _unwrapped(array.store)
+    is_here = type(store) in (storage.MemoryStore, storage.ZipStore) or "memory" in _protocols(store)
+    return not is_here and directory_of(array) is None
 
 
 def open_again(array: Any) -> Any:

@@ -1,6 +1,7 @@
 """Zarr arrays as inputs, read chunk by chunk to keep peak memory low.
 
-Zarr itself would read many chunks at a time, and hold each of them both as stored and decompressed.
+Zarr itself would read many chunks at a time, and hold each of them both as stored and decompressed. That only pays with
+remote stores; see `cqs.sources.remote`.
 """
 
 import hashlib
@@ -20,7 +21,7 @@ from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
-from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
+from cqs.sources.pieces import bounds_of, pieces, shape_read
 from cqs.sources.zarr_stores import directory_of, import_zarr, open_again, read_again, to_send
 from cqs.types import HeadIndex
 
@@ -49,22 +50,22 @@ class Layout:
         Shape of the part that is stored in one file: a chunk, or a shard of chunks.
     unit : tuple of int
         Shape of the smallest part that can be read: a chunk, or a shard that is compressed as a whole.
-    read_box, write_box : tuple of int
-        Shapes of the parts that are read and written at a time.
+    n_read, n_written : int
+        Numbers of units that are read, and of files that are written, at a time.
     read_bytes, write_bytes : int
         Bytes that reading and writing need beyond the slice itself.
     """
 
     files: tuple[int, ...]
     unit: tuple[int, ...]
-    read_box: tuple[int, ...]
-    write_box: tuple[int, ...]
+    n_read: int
+    n_written: int
     read_bytes: int
     write_bytes: int
 
 
-def layout_of(array: Any, name: str) -> Layout:
-    """Return the layout of a Zarr array.
+def layout_of(array: Any, name: str, requests: int = 1) -> Layout:
+    """Return the layout of a Zarr array, for so many `requests` of chunks at a time, or more of small ones.
 
     Raises
     ------
@@ -80,20 +81,26 @@ def layout_of(array: Any, name: str) -> Layout:
     # chunks of a shard can be read individually, unless the shard as a whole is compressed
     n_codecs = len(getattr(array.metadata, "codecs", ()))
     unit = chunks if shards is None or n_codecs == 1 else files
-    box = grown(unit, array.shape, min(_AT_ONCE // itemsize, _MOST_AT_ONCE * prod(unit)))
+    n_small = min(_AT_ONCE // max(prod(unit) * itemsize, 1), _MOST_AT_ONCE)
+    n_read, n_written = _at_most(max(n_small, requests), unit, array.shape), _at_most(requests, files, array.shape)
     n_inner = prod(files) // max(prod(chunks), 1)
     reads, writes = _multiples(array)
-    objects = (A_CHUNK + A_FILE * (shards is not None)) * max(prod(box) // max(prod(unit), 1), 1)
     innermost = _innermost(array.metadata, chunks)
-    objects += _INNER_BYTES * (prod(box) // max(prod(innermost), 1)) * (unit != innermost)
+    objects = A_CHUNK + A_FILE * (shards is not None)
+    objects += _INNER_BYTES * (prod(unit) // max(prod(innermost), 1)) * (unit != innermost)
     return Layout(
         files,
         unit,
-        box,
-        files,
-        reads * prod(box) * itemsize + objects + _INDEX_BYTES * n_inner,
-        writes * prod(files) * itemsize + A_CHUNK * n_inner + A_FILE,
+        n_read,
+        n_written,
+        n_read * (reads * prod(unit) * itemsize + objects) + min(n_read, requests) * _INDEX_BYTES * n_inner,
+        n_written * (writes * prod(files) * itemsize + A_CHUNK * n_inner + A_FILE),
     )
+
+
+def _at_most(n: int, chunk: tuple[int, ...], shape: tuple[int, ...]) -> int:
+    """Return n, or the number of chunks of an array if it has fewer, but at least 1."""
+    return max(min(n, prod(-(-length // max(size, 1)) for length, size in zip(shape, chunk, strict=True))), 1)
 
 
 def _innermost(coded: Any, chunks: tuple[int, ...]) -> tuple[int, ...]:
@@ -209,7 +216,7 @@ class ZarrInput(OnDisk):
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
         self._since()
         self._check_store()
-        for in_array, in_rows in pieces(bounds, self.layout.read_box) if rows.size else ():
+        for in_array, in_rows in pieces(bounds, self.layout.unit, self.layout.n_read) if rows.size else ():
             try:
                 self.array.get_basic_selection(in_array, out=NDBuffer.from_numpy_array(rows[in_rows]))
             except MemoryError:
