@@ -1,5 +1,6 @@
 """Arrays in object stores and in other files than their own: what they are compared with, and what errors say."""
 
+import errno
 import os
 import pickle
 import shutil
@@ -300,3 +301,30 @@ def test_chunks_of_several_shapes_are_refused(name: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(zarr.Array, "shards", property(irregular))
     with pytest.raises(SourceError, match=f"`{name}` must have a regular grid of chunks"):
         cqs.attention(**{"q": Q, "k": K, "v": V, name: array})
+
+
+@pytest.mark.parametrize("failing", ["out.zarr", "out.zarr.unfinished"])
+def test_a_complete_array_is_kept_if_only_renaming_fails(
+    failing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rename(path: Path, target: Path) -> None:  # as where an object store is mounted
+        if path == tmp_path / failing:
+            raise OSError(errno.EIO, "Input/output error")
+        path.replace(target)
+
+    zarr.create_array(tmp_path / "out.zarr", data=V)
+    monkeypatch.setattr("cqs.sources.zarr_output.rename", rename)
+    with pytest.raises(OutputError, match=r"Input/output error; the complete output is .*out\.zarr\.unfinished"):
+        cqs.attention(Q, K, V, out=tmp_path / "out.zarr")
+    assert sorted(os.listdir(tmp_path)) == ["out.zarr", "out.zarr.unfinished"]
+    np.testing.assert_array_equal(zarr.open_array(tmp_path / "out.zarr"), V)
+    np.testing.assert_allclose(zarr.open_array(tmp_path / "out.zarr.unfinished"), EXACT, atol=1e-5)
+
+
+def test_a_file_system_that_cannot_seek_is_named_as_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_at(*arguments: Any) -> None:
+        raise OSError(errno.ESPIPE, "Illegal seek")
+
+    monkeypatch.setattr("cqs.sources.npy_output.write_at", write_at)
+    with pytest.raises(OutputError, match="only writes files from start to end; choose an `out` on a local disk"):
+        cqs.attention(Q, K, V, out=tmp_path / "out.npy")

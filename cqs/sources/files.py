@@ -85,6 +85,8 @@ def reason_of(error: OSError) -> str:
     """Return a message that says why a file could not be written, and what to do."""
     if is_full(error):
         return f"the disk is full ({error.strerror}); free some space or choose another `out`"
+    if error.errno == errno.ESPIPE:  # as in some mounts of object stores
+        return "its file system only writes files from start to end; choose an `out` on a local disk, and copy it"
     return f"{error.strerror or error}; choose another `out`"
 
 

@@ -216,24 +216,24 @@ class ZarrFileOutput(ZarrOutput):
         Raises
         ------
         OutputError
-            If that fails. The new array is then removed, and an array that existed before is kept. If something else
-            has taken the name meanwhile, both are kept.
+            If not all data can be written to the disk. The new array is then removed. If only renaming fails, or
+            something else has taken the name meanwhile, it is kept. An array that existed before is kept in any case.
         """
+        unfinished = unfinished_of(self.path)
         try:
-            unfinished = unfinished_of(self.path)
             _sync(unfinished)
             self._mark(True)
             _sync(unfinished, ["zarr.json"])
-            is_free = may_replace(self.path)
-            if is_free:
-                _replace(unfinished, self.path)
         except OSError as error:
             self.abandon()
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
-        release(self._lock.pop(), self.path)
-        if not is_free:
-            reason, remedy = "something else has taken this name", f"the complete output is {unfinished}"
-            raise OutputError(f"{self.path} cannot be written: {reason}; {remedy}, and may be renamed")
+        try:
+            _replace(unfinished, self.path)
+        except OSError as error:
+            remedy = f"the complete output is {unfinished}, and may be renamed"
+            raise OutputError(f"{self.path} cannot be written: {error.strerror or error}; {remedy}") from error
+        finally:
+            release(self._lock.pop(), self.path)
         return import_zarr().open_array(self.path, mode="r")
 
     def abandon(self) -> None:
@@ -263,18 +263,21 @@ def _sync(directory: Path, names: list[str] | None = None) -> None:
 
 
 def _replace(unfinished: Path, target: Path) -> None:
-    """Rename a directory to its final name, replacing an existing one, which is restored if renaming fails."""
+    """Rename a directory to its final name, replacing an existing array, which is restored if renaming fails."""
+    if not may_replace(target):
+        raise FileExistsError("something else has taken this name")
     if not target.exists():
         rename(unfinished, target)
         return
     import tempfile  # imported late because it is slow
 
     old = Path(tempfile.mkdtemp(prefix=f"{target.name}.replaced-", dir=target.parent))
-    rename(target, old / target.name)
     try:
+        rename(target, old / target.name)
         rename(unfinished, target)
     except OSError:
-        rename(old / target.name, target)
+        if not target.exists():
+            rename(old / target.name, target)
         old.rmdir()
         raise
     shutil.rmtree(old, ignore_errors=True)
