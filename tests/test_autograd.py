@@ -135,16 +135,6 @@ def test_the_caller_is_told_where_gradients_are() -> None:
         cqs.attention(x, x, x)
 
 
-@pytest.mark.parametrize("loss", [lambda out: out.sum(), lambda out: out.square().sum()], ids=["linear", "square"])
-def test_second_derivatives_are_refused(loss: Any) -> None:
-    """This includes a linear loss, whose gradient with respect to the output is constant."""
-    q, k, v = torch.randn(3, 2, 5, 8, requires_grad=True)
-    out = attention(q, k, v)
-    (dq,) = torch.autograd.grad(loss(out), q, create_graph=True)
-    with pytest.raises(BackendError, match="`q` must be differentiated once"):
-        torch.autograd.grad(out.sum() + dq.square().sum(), q)
-
-
 def test_a_mask_that_changes_before_the_backward_pass_does_not_change_gradients() -> None:
     torch.manual_seed(0)
     q, k, v = (torch.randn(2, 40, 8, requires_grad=True) for _ in range(3))

@@ -38,6 +38,7 @@ LAYERS = (
     ("call",),
     ("second_pass", "shortcut"),
     ("api", "backward"),
+    ("tangents",),
     ("autograd", "jax", "shared_job", "maps"),
     ("huggingface",),
     ("__init__",),

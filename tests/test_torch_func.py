@@ -148,9 +148,9 @@ def itself(x: Any, **options: Any) -> Any:
 
 REFUSED: dict[str, Callable[[Any], Any]] = {
     "`score_mod` must be left out inside": func.grad(partial(itself, score_mod=lambda score, b, h, i, j: score)),
-    "reverse mode.*jacrev": func.jacfwd(itself),
-    "reverse mode.*hessian": func.hessian(itself),
-    "differentiated once": func.grad(loss(func.grad(itself))),
+    "forward mode only once.*hessian": func.jacfwd(func.jacfwd(itself)),
+    "at most twice": func.grad(loss(func.grad(loss(func.grad(itself))))),
+    "at most twice.*vhp": lambda x: torch.autograd.functional.hvp(itself, x, x),
     "vectorize=True.*jacrev": partial(torch.autograd.functional.jacobian, itself, vectorize=True),
     "call `cqs.autograd.attention`": torch.vmap(lambda x: cqs.attention(x, x, x)),
     "give a tensor itself": torch.vmap(lambda x: itself(x, mask=Causal() & (x[..., 0] > 0))),

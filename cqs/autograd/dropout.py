@@ -37,7 +37,12 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
     of_dropped = (of_dropped - top) + rounding_errors(*to_dropped, of_dropped)
     share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
     # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
-    return torch.where(share != 0, out * (share / kept), 0), top + torch.logaddexp(of_kept, of_dropped)
+    return torch.where(share != 0, out * (share / kept), 0), top + _log(of_kept.exp() + of_dropped.exp())
+
+
+def _log(x: Array) -> Array:
+    """Return the logarithm, with derivatives of 0 where it is -inf. Those of `torch.logaddexp` would be NaN."""
+    return torch.where(x != 0, torch.where(x != 0, x, 1).log(), -torch.inf)
 
 
 def _widened(x: Any) -> Any:

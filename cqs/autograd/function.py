@@ -1,16 +1,27 @@
-"""Attention and its gradients as `torch.autograd.Function`s. Imported on first use, since it needs PyTorch.
+"""Attention and its derivatives as `torch.autograd.Function`s. Imported on first use, since it needs PyTorch.
 
 Only `forward` reads numbers: PyTorch calls it with plain tensors, also inside the transforms of `torch.func`.
+
+Three products serve all first and second derivatives. With the Jacobian J of attention, `Tangents` computes J u and
+`Gradients` computes w J. The derivative of w J u with respect to the inputs is computed by `Curvature`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Never, cast
 
 import torch
 
 from cqs.autograd.captured import Uses
-from cqs.autograd.passes import Changing, answers_of_some, backward, forward, refuse_derivative, rest_of
+from cqs.autograd.passes import (
+    Changing,
+    answers_of_some,
+    backward,
+    forward,
+    gradient_tangents,
+    output_tangents,
+    rest_of,
+)
 from cqs.backend.arrays import is_tensor
 from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.broadcasting import unexpanded
@@ -19,6 +30,7 @@ from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import leaves_of
 from cqs.second_pass.lse_rounding import is_coarse
+from cqs.tangents import Direction, OutputTangents
 from cqs.types import Array
 
 __all__ = ["Inputs", "Options", "attend", "rounding_errors"]
@@ -72,7 +84,7 @@ class Inputs(NamedTuple):
     seed: Any
 
 
-_N_INPUTS = len(Inputs._fields)
+_N_INPUTS, _N_DOTS = len(Inputs._fields), len(Direction._fields)
 
 
 def attend(options: Options, inputs: Inputs) -> tuple[Array, Array]:
@@ -80,14 +92,15 @@ def attend(options: Options, inputs: Inputs) -> tuple[Array, Array]:
     score_mod = options.keywords["score_mod"]
     captured = score_mod.function.tensors if leaves_of(score_mod) else ()
     with hidden_from_checkpoints():
-        out, lse, _ = cast(Any, Attention).apply(options, *inputs, *captured)
+        out, lse, _ = Attention.of(options, *inputs, *captured)
     return out, lse
 
 
 def rounding_errors(options: Options, inputs: Inputs, lse: Array) -> Array:
     """Return the rounding errors of the log-sum-exps that `attend` returned for these arguments, without gradients."""
-    with torch.no_grad(), hidden_from_checkpoints():
-        return cast(Any, RoundingErrors).apply(options, lse, *inputs)[0]
+    with hidden_from_checkpoints():
+        arguments: tuple[Any, ...] = lse, *inputs
+        return RoundingErrors.of(options, *(x.detach() if is_tensor(x) else x for x in arguments))[0]
 
 
 class _Function(torch.autograd.Function):
@@ -98,12 +111,18 @@ class _Function(torch.autograd.Function):
         """Save nothing."""
 
     @classmethod
+    def of(cls, *arguments: Any) -> tuple[Any, ...]:
+        """Apply the function."""
+        results: tuple[Any, ...] = cast(Any, cls).apply(*arguments)
+        return results
+
+    @classmethod
     def vmap(cls, info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Results, int]:
         """Apply the function to each entry along the mapped axes of its tensors, and stack the results.
 
         One more batch axis would save calls, but change which entry a mask such as `KeyLengths` refers to.
         """
-        apply, pairs = cast(Any, cls).apply, list(zip(arguments, axes, strict=True))
+        apply, pairs = cls.of, list(zip(arguments, axes, strict=True))
         if info.batch_size == 0:  # one entry of zeros shows the shapes
             zeros = (x.sum(axis, dtype=x.dtype) if isinstance(axis, int) else x for x, axis in pairs)
             return tuple(None if x is None else x[None][:0] for x in apply(*zeros)), 0
@@ -113,7 +132,7 @@ class _Function(torch.autograd.Function):
 
 
 class Attention(_Function):
-    """Attention with its own backward pass."""
+    """Attention with its own derivatives."""
 
     @staticmethod
     def forward(options: Options, *arguments: Any) -> Results:
@@ -137,32 +156,28 @@ class Attention(_Function):
             ctx.mark_non_differentiable(wide)
         if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
             x = x._replace(mask=unexpanded(x.mask).clone().expand(x.mask.shape))
-        kept = (out if wide is None else wide, lse, *x)
-        ctx.save_for_backward(*(x if is_tensor(x) else None for x in kept))
-        ctx.others = [None if is_tensor(x) else x for x in kept]
-        ctx.set_materialize_grads(False)  # so that the gradient of an unused log-sum-exp is None
+        _keep(ctx, out if wide is None else wide, lse, *x)
 
     @staticmethod
     def backward(ctx: Any, dout: Array | None, dlse: Array | None, _: None) -> Results:
         """Return the gradients of all arguments."""
-        if any(x is not None and torch._C._functorch.is_legacy_batchedtensor(x) for x in (dout, dlse)):
-            rule, got = "be one gradient", "several, as with `vectorize=True` or `is_grads_batched=True`"
-            raise BackendError.of("dout", rule, got, "leave that out, or use `torch.func.jacrev` or `torch.vmap`")
-        kept = (other if x is None else x for x, other in zip(ctx.saved_tensors, ctx.others, strict=True))
+        if _are_zero(dout, dlse):  # as from `Gradients`, whose own derivative includes that through the output
+            return (None,) * len(ctx.needs_input_grad)
         asked = Inputs(*ctx.needs_input_grad[1 : 1 + _N_INPUTS])
-        gradients = cast(Any, Gradients).apply(ctx.options, asked.sink_logits, asked.bias, dout, dlse, *kept)
+        gradients = Gradients.of(ctx.options, asked.sink_logits, asked.bias, dout, dlse, *_kept(ctx))
         dq, dk, dv, of_sinks, of_bias, *of_captured = gradients
         return None, *Inputs(dq, dk, dv, of_sinks, of_bias, mask=None, seed=None), *of_captured
 
     @staticmethod
-    def jvp(ctx: Any, *tangents: Array | None) -> Never:
-        """Raise an error: there is no forward mode."""
-        rule, got = "be differentiated in reverse mode", "a tangent, as in `jvp`, `jacfwd` or `hessian`"
-        raise BackendError.of("q", rule, got, "use `torch.func.jacrev`, or compute attention by PyTorch")
+    def jvp(ctx: Any, _: None, *dots: Array | None) -> Results:
+        """Return the tangents of the results."""
+        _out, lse, *inputs = _kept(ctx)
+        known = _tangents(ctx.options, dots[:_N_DOTS], lse, *inputs)
+        return known.out_dot.to(Inputs(*inputs).q.dtype), known.lse_dot, None
 
 
 class Gradients(_Function):
-    """The backward pass of `Attention`, which raises an error if it is differentiated itself."""
+    """The backward pass of `Attention`."""
 
     @staticmethod
     def forward(
@@ -170,16 +185,96 @@ class Gradients(_Function):
         lse: Array, *inputs: Any,
     ) -> Results:  # fmt: skip
         """Compute the gradients that `cqs.autograd.passes.backward` returns."""
-        x = Inputs(*inputs)
-        if options.uses is not None and options.uses.have_changed():
-            _refuse_changed("score_mod")
-        for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
-            if answer != options.answers[name]:
-                _refuse_changed(name)
+        x = _unchanged(options, inputs)
         saved = x.q, x.k, x.v, out, lse
         return backward(dout, dlse, saved, *options.of_pass(x), asks_sinks=asks_sinks, asks_bias=asks_bias)
 
-    backward = jvp = staticmethod(refuse_derivative)
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
+        """Keep all arguments, in case the gradients are differentiated."""
+        ctx.options, ctx.asks_sinks, ctx.asks_bias, *arguments = inputs
+        _keep(ctx, *arguments)
+
+    @staticmethod
+    def backward(ctx: Any, *direction: Array | None) -> Results:
+        """Return the gradients of all arguments. Those through `out` and `lse` are part of those of the inputs."""
+        if _are_zero(*direction):
+            return (None,) * len(ctx.needs_input_grad)
+        dout, dlse, _, *kept = _kept(ctx)
+        known = _tangents(ctx.options, direction, *kept)
+        of_inputs = _of_inputs(ctx, dout, dlse, *known, *direction, *kept)
+        of_dout = None if dout is None else known.out_dot.to(dout.dtype)
+        return None, None, None, of_dout, None if dlse is None else known.lse_dot, None, None, *of_inputs
+
+    @staticmethod
+    def jvp(ctx: Any, *dots: Array | None) -> Results:
+        """Return the tangents of the gradients: for those of the inputs, plus for those of `dout` and `dlse`."""
+        (dout, dlse, out, *kept), asks = _kept(ctx), (ctx.options, ctx.asks_sinks, ctx.asks_bias)
+        _, _, _, dout_dot, dlse_dot, _, _, *direction, _, _ = dots
+        parts = [] if _are_zero(dout_dot, dlse_dot) else [Gradients.of(*asks, dout_dot, dlse_dot, out, *kept)]
+        if not (parts and _are_zero(*direction)):
+            known = _tangents(ctx.options, direction, *kept)
+            parts.append(Curvature.of(*asks, dout, dlse, *known, *direction, *kept))
+        return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
+
+
+class Tangents(_Function):
+    """The forward mode of `Attention`."""
+
+    @staticmethod
+    def forward(options: Options, *arguments: Any) -> Results:
+        """Compute `OutputTangents` from a `Direction`, the log-sum-exp, and `Inputs`."""
+        direction, lse, x = _split(options, arguments)
+        return output_tangents((x.q, x.k, x.v, lse), direction, *options.of_pass(x))
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
+        """Keep results and arguments."""
+        (ctx.options, *arguments), known = inputs, OutputTangents(*output)
+        ctx.mark_non_differentiable(known.out, known.total)
+        _keep(ctx, *known, *arguments)
+
+    @staticmethod
+    def backward(ctx: Any, dout: Array | None, dlse: Array | None, *_: None) -> Results:
+        """Return the gradients of all arguments. That through `lse` is part of those of the inputs."""
+        if _are_zero(dout, dlse):
+            return (None,) * len(ctx.needs_input_grad)
+        kept, asked = _kept(ctx), Direction(*ctx.needs_input_grad[1 : 1 + _N_DOTS])
+        of_direction: Results = (None,) * _N_DOTS
+        if any(asked):
+            out, lse_and_inputs = OutputTangents(*kept[:4]).out, kept[-1 - _N_INPUTS :]
+            found = Gradients.of(ctx.options, asked.sink_logits, asked.bias, dout, dlse, out, *lse_and_inputs)
+            of_direction = tuple(x if is_asked else None for x, is_asked in zip(found, asked, strict=True))
+        return None, *of_direction, None, *_of_inputs(ctx, dout, dlse, *kept)
+
+    @staticmethod
+    def jvp(ctx: Any, *dots: Array | None) -> Never:
+        """Raise an error."""
+        rule, got = "be differentiated in forward mode only once", "a tangent of a tangent, as in `jacfwd(jacfwd(f))`"
+        raise BackendError.of("q", rule, got, "take one of them in reverse mode, as `torch.func.hessian` does")
+
+
+class Curvature(_Function):
+    """The product of a Hessian with a direction, which raises an error if it is differentiated itself."""
+
+    @staticmethod
+    def forward(options: Options, asks_sinks: bool, asks_bias: bool, *arguments: Any) -> Results:
+        """Compute it from `dout`, `dlse`, and the results and arguments of `Tangents`."""
+        dout, dlse, out_dot, lse_dot, out, total, *others = arguments
+        (direction, lse, x), known = _split(options, others), OutputTangents(out_dot, lse_dot, out, total)
+        return gradient_tangents(
+            (x.q, x.k, x.v, lse), direction, known, dout, dlse, *options.of_pass(x), asks_sinks=asks_sinks,
+            asks_bias=asks_bias,
+        )  # fmt: skip
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Array | None) -> Never:
+        """Raise an error."""
+        rule, got = "be differentiated at most twice", "a derivative of a second derivative"
+        remedy = "compute attention by PyTorch; in place of `torch.autograd.functional.hvp`, call `vhp`"
+        raise BackendError.of("q", rule, got, remedy)
+
+    jvp = backward
 
 
 class RoundingErrors(_Function):
@@ -190,6 +285,60 @@ class RoundingErrors(_Function):
         """Compute them; see `cqs.second_pass.lse_rounding`."""
         x, lse = Inputs(*inputs), lse.detach()
         return (rest_of(lse, x.q, x.k, *options.of_pass(x)) if is_coarse(lse) else torch.zeros_like(lse),)
+
+
+def _keep(ctx: Any, *kept: Any) -> None:
+    """Save tensors and other arguments for both modes. PyTorch raises an error if a tensor is changed meanwhile."""
+    tensors = [x if is_tensor(x) else None for x in kept]
+    ctx.save_for_backward(*tensors)
+    ctx.save_for_forward(*tensors)
+    ctx.others = [None if is_tensor(x) else x for x in kept]
+    ctx.set_materialize_grads(False)  # so that the gradient of an unused result is None
+
+
+def _kept(ctx: Any) -> list[Any]:
+    return [other if x is None else x for x, other in zip(ctx.saved_tensors, ctx.others, strict=True)]
+
+
+def _are_zero(*derivatives: Array | None) -> bool:
+    """Whether all gradients or tangents are None. Raise an error for several at once, outside of `torch.func`."""
+    if any(x is not None and torch._C._functorch.is_legacy_batchedtensor(x) for x in derivatives):
+        rule, got = "be one gradient", "several, as with `vectorize=True` or `is_grads_batched=True`"
+        raise BackendError.of("dout", rule, got, "leave that out, or use `torch.func.jacrev` or `torch.vmap`")
+    return all(x is None for x in derivatives)
+
+
+def _tangents(options: Options, direction: Sequence[Array | None], *kept: Any) -> OutputTangents:
+    """Apply `Tangents`, if there is no `score_mod`."""
+    if options.keywords["score_mod"] is not None:
+        rule, got = "be differentiated once, in reverse mode", "a tangent, or a derivative of a gradient"
+        raise OptionError.of("score_mod", rule, got, "express it by `softcap` and `bias`, or use PyTorch's attention")
+    _are_zero(*direction)
+    return OutputTangents(*Tangents.of(options, *direction, *kept))
+
+
+def _of_inputs(ctx: Any, *arguments: Any) -> Results:
+    """Return the gradients of the `Inputs` that a function has as its last arguments, by `Curvature`."""
+    asked = Inputs(*ctx.needs_input_grad[-_N_INPUTS:])
+    if not any(asked):
+        return (None,) * _N_INPUTS
+    return *Curvature.of(ctx.options, asked.sink_logits, asked.bias, *arguments), None, None
+
+
+def _split(options: Options, arguments: Sequence[Any]) -> tuple[Direction, Array, Inputs]:
+    """Return the arguments of `Tangents`: direction, log-sum-exp and inputs."""
+    return Direction(*arguments[:_N_DOTS]), arguments[_N_DOTS], _unchanged(options, arguments[_N_DOTS + 1 :])
+
+
+def _unchanged(options: Options, inputs: Sequence[Any]) -> Inputs:
+    """Return `Inputs`. Raise an error if the caller's functions no longer do what they did in the forward pass."""
+    x = Inputs(*inputs)
+    if options.uses is not None and options.uses.have_changed():
+        _refuse_changed("score_mod")
+    for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
+        if answer != options.answers[name]:
+            _refuse_changed(name)
+    return x
 
 
 def _refuse_changed(name: str) -> Never:

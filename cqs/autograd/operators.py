@@ -5,11 +5,11 @@ which may change from call to call. Imported on first use, since it needs PyTorc
 """
 
 import json
-from typing import Any
+from typing import Any, Never
 
 import torch
 
-from cqs.autograd.passes import Changing, backward, forward, refuse_derivative
+from cqs.autograd.passes import Changing, backward, forward
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
@@ -54,7 +54,7 @@ def _refuse_forward_mode() -> None:
     """Raise an error where PyTorch would give an operator the tangent 0. It cannot tell if its arguments have any."""
     if getattr(torch.autograd.forward_ad, "_current_level", -1) >= 0:
         rule, got = "be differentiated in reverse mode", "a compiled or exported call inside `jvp` or `dual_level`"
-        raise BackendError.of("q", rule, got, "use `torch.autograd.grad`, or compute attention by PyTorch")
+        raise BackendError.of("q", rule, got, "use `torch.autograd.grad`, or call the model without compiling it")
 
 
 @attention.register_fake
@@ -88,8 +88,13 @@ def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
     return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, None, None, None
 
 
+def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
+    rule, remedy = "be differentiated once in a compiled or exported model", "call the model itself"
+    raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
+
+
 attention.register_autograd(_gradients, setup_context=_save)
-attention_backward.register_autograd(refuse_derivative)
+attention_backward.register_autograd(_refuse_derivative)
 
 
 def attend(

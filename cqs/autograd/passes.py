@@ -1,22 +1,27 @@
-"""The forward and the backward pass on tensors. An autograd function and operators of PyTorch are made of them."""
+"""The passes on tensors: forward, backward, and for tangents. Autograd functions and operators are made of them."""
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Any, Never
+from typing import Any
 
 import cqs.api
+import cqs.tangents
 from cqs.backend.arrays import is_tensor, plain_arithmetic
+from cqs.backend.dlpack import borrowed
+from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.backward import attention_backward, sink_logits_backward
-from cqs.errors import BackendError
+from cqs.engines import as_engine
 from cqs.masks import Mask, is_json
 from cqs.masks.samples import sample_of, some_pairs
 from cqs.problem import AttentionProblem
-from cqs.scores import Relative, Scores
+from cqs.scores import Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod import leaves_of, made_up
 from cqs.second_pass.lse_rounding import rounding_errors
+from cqs.tangents import Direction, OutputTangents, Point
 from cqs.types import Array
 
-__all__ = ["Changing", "answers_of_some", "backward", "forward", "refuse_derivative", "rest_of"]
+__all__ = ["Changing", "answers_of_some", "backward", "forward", "gradient_tangents", "output_tangents", "rest_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +81,7 @@ def backward(
     import torch
 
     q, k, v, out, lse = (x.detach() for x in saved)
-    dout, dlse = (None if x is None or x._is_zerotensor() else x.detach() for x in (dout, dlse))  # those have no memory
+    dout, dlse = map(_numbers, (dout, dlse))
     dout = torch.zeros_like(out, dtype=q.dtype) if dout is None else dout.to(q.dtype)
     all_options = options | changing.options()
     sinks = all_options.pop("sink_logits")
@@ -91,6 +96,54 @@ def backward(
     )
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)
+
+
+def output_tangents(
+    saved: tuple[Array, ...], dot: Direction, changing: Changing, options: dict[str, Any]
+) -> tuple[Array, ...]:
+    """Do what `cqs.tangents.output_tangents` does. `saved` are q, k, v and the log-sum-exp."""
+    with hidden_from_checkpoints():
+        point, dot, _, hand_out = _viewed(saved, dot, {}, changing, options)
+        return tuple(map(hand_out, cqs.tangents.output_tangents(point, dot)))
+
+
+def gradient_tangents(
+    saved: tuple[Array, ...],
+    dot: Direction,
+    known: OutputTangents,
+    dout: Array | None,
+    dlse: Array | None,
+    changing: Changing,
+    options: dict[str, Any],
+    **asks: bool,
+) -> tuple[Array | None, ...]:
+    """Do what `cqs.tangents.gradient_tangents` does. `saved` are q, k, v and the log-sum-exp."""
+    with hidden_from_checkpoints():
+        dout = known.out.new_zeros(()).expand(known.out.shape) if _numbers(dout) is None else dout
+        others = dict(zip(("out_dot", "lse_dot", "output", "total", "dout", "dlse"), (*known, dout, dlse), strict=True))
+        point, dot, (*views, dout, dlse), hand_out = _viewed(saved, dot, others, changing, options)
+        found = cqs.tangents.gradient_tangents(point, dot, OutputTangents(*views), dout, dlse, **asks)
+        return tuple(x if x is None else hand_out(x) for x in found)
+
+
+def _viewed(
+    saved: tuple[Array, ...], dot: Direction, others: dict[str, Any], changing: Changing, options: dict[str, Any]
+) -> tuple[Point, Direction, Sequence[Any], Callable[[Array], Array]]:
+    """View tensors in main memory as NumPy arrays. Return them, and the function that converts a result back."""
+    given: dict[str, Any] = options | changing.options() | {"engine": as_engine(options["engine"], saved[0])}
+    del given["score_mod"]
+    tensors = dict(zip(("q", "k", "v", "lse"), (x.detach() for x in saved), strict=True))
+    tensors |= {"sink_logits": given.pop("sink_logits"), "bias": numbers_of(given["bias"])}
+    tensors |= {f"{name}_dot": _numbers(x) for name, x in dot._asdict().items()}
+    tensors |= {name: _numbers(x) for name, x in others.items()}
+    (q, k, v, lse, sinks, numbers, *rest, _), hand_out = borrowed(by_cupy=False, by_numpy=True, out=None, **tensors)
+    point = Point(q, k, v, lse, sinks, **given | {"bias": with_numbers(given["bias"], numbers)})
+    return point, Direction(*rest[: len(dot)]), rest[len(dot) :], hand_out
+
+
+def _numbers(x: Array | None) -> Array | None:
+    """Return a gradient or tangent without its history; None if it is one of PyTorch's zeros, which have no memory."""
+    return None if x is None or x._is_zerotensor() else x.detach()
 
 
 def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[str, Any]) -> Array:
@@ -119,9 +172,3 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
             new = changes(*made_up(q, problem, queries, keys))
             hasher.update(new.double().cpu().numpy().tobytes())
     return answers | {"score_mod": hasher.hexdigest()}
-
-
-def refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
-    """Raise the error of a second derivative, as the backward pass of gradients."""
-    rule, remedy = "be differentiated once", "for second derivatives, compute attention by PyTorch"
-    raise BackendError.of("q", rule, "a derivative of a gradient", remedy)

@@ -35,7 +35,7 @@ from cqs.scores import Relative
 from cqs.scores.score_mod_gradients import VJP
 from cqs.types import Array, Booleans, DType, Namespace
 
-__all__ = ["QueryRows", "differentiate"]
+__all__ = ["QueryRows", "add_at", "add_to_bias", "differentiate", "slopes_of_cap"]
 
 _VJPs = list[tuple[tuple[slice, slice], VJP]]  # for each part of a block, the vector-Jacobian product of a `score_mod`
 
@@ -119,7 +119,7 @@ def differentiate(
             scores = arrays.product("scores", scaled, k.T)  # (rows, columns)
             if for_scores != 1:
                 scores *= for_scores
-            slopes, vjps = _slopes_of_cap(xp, region, scores), _vjps(xp, region, scores, block, pieces)
+            slopes, vjps = slopes_of_cap(xp, region, scores), _vjps(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
             dscores = arrays.product("dscores", dout, v.T)
             dscores -= delta
@@ -129,7 +129,7 @@ def differentiate(
                 _differentiate_mod(region, dscores, vjps)
             if bias_sums is not None:
                 set_hidden(xp, dscores, hidden, 0.0)
-                _add_to_bias(xp, dscores, region, block, pieces, bias_sums)
+                add_to_bias(xp, dscores, region, block, pieces, bias_sums)
             if slopes is not None:
                 dscores *= slopes
             set_hidden(xp, dscores, hidden, 0.0)  # dscores is not 0 there if a value is not finite
@@ -140,8 +140,8 @@ def differentiate(
             dq[window, :] += scale * arrays.weighted("dq", dscores, k, sees)
             by_key = arrays.weighted("dk", dscores.T, q, lambda: sees().T)  # called immediately
             by_key *= scale
-            _add(by_key, places, [g.k for g in gradients])
-            _add(arrays.weighted("dv", weights.T, dout, lambda: sees().T), places, [g.v for g in gradients])
+            add_at(by_key, places, [g.k for g in gradients])
+            add_at(arrays.weighted("dv", weights.T, dout, lambda: sees().T), places, [g.v for g in gradients])
         advance(len(block))
     return dq
 
@@ -151,7 +151,7 @@ def _cuts(blocks: Sequence[range], most: int) -> Iterator[range]:
     return (rows[cut.start : cut.stop] for rows in blocks for cut in even_cuts(len(rows), most))
 
 
-def _slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:
+def slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:
     """Return the derivative of `c tanh(s / c)` at each score, or None without a soft cap."""
     softcap = None if region.scores is None else region.scores.softcap
     # 1 - tanh^2 would lose all digits where scores are far above the cap
@@ -181,7 +181,7 @@ def _differentiate_mod(region: Region, dscores: Array, vjps: _VJPs) -> None:
             region.scores.captured.add(of_captured)
 
 
-def _add_to_bias(
+def add_to_bias(
     xp: Namespace, dscores: Array, region: Region, rows: range, pieces: Sequence[range], sums: Array
 ) -> None:
     """Add the score gradients of a block to `sums`, summed over the axes where `sums` has size 1, or over diagonals."""
@@ -212,7 +212,7 @@ def _sums_of_diagonals(xp: Namespace, block: Array) -> Array:
     return xp.sum(xp.reshape(numbers[: t * (t + s - 1)], (t, t + s - 1)), axis=0)
 
 
-def _add(sums: Array, places: Sequence[tuple[int, range]], arrays: Sequence[Array]) -> None:
+def add_at(sums: Array, places: Sequence[tuple[int, range]], arrays: Sequence[Array]) -> None:
     """Add consecutive rows of `sums` to the places in `arrays` that they belong to."""
     first = 0
     for n, part in places:

@@ -21,7 +21,7 @@ from cqs.schedule.teams import stages
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
-__all__ = ["differentiate_per_head"]
+__all__ = ["differentiate_per_head", "for_each_head"]
 
 _ITEMS_OF_A_THREAD = 2
 
@@ -78,39 +78,56 @@ def _differentiate_heads(
     threads: int,
 ) -> Array:
     """Call `kernel` once for each head, with one thread each."""
-    (*batch, H, _, _), G = rows.q.shape, chunks[0].k.shape[-3]
-    xp = namespace_of(q=rows.q)
-    dq = xp.empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
-    differs = [n > 1 for n in ((*batch, H) if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
-    is_alone = all(is_own or n == 1 for is_own, n in zip(differs, (*batch, H), strict=True))
+    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
+
+    def add(b: tuple[int, ...], g: int, h: int, sums: Array | None, _: Workspace) -> None:
+        of_keys = (
+            [KeyChunk(*(x[(*b, slice(g, g + 1), ...)] for x in c)) for c in some] for some in (chunks, gradients)
+        )
+        head: tuple[int | slice, ...] = (*b, slice(h, h + 1))
+        of_head = region.at(head_in_problem(heads, b, h))
+        dq[(*head, ...)] = kernel(rows_of_head(rows, head), *of_keys, bias_sums=sums, region=of_head)
+
+    # items that add to a bias may have heads of all entries, which would be gathered in another order on other threads
+    captured = _captured(region) if bias_sums is None else None
+    for_each_head(add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], bias_sums, threads, captured)
+    return dq
+
+
+def for_each_head(
+    add: Callable[[tuple[int, ...], int, int, Array | None, Workspace], None],
+    heads: tuple[int, ...],
+    n_kv_heads: int,
+    bias_sums: Array | None,
+    threads: int,
+    captured: CapturedSums | None = None,
+) -> None:
+    """Call `add` for each of the heads `(*B, H)`, on several threads, and in a fixed order where they add to the same.
+
+    It gets the batch entry, the key head, the query head, the `(t, s)` sums of its bias, and the buffers of its thread.
+    """
+    (*batch, H), G = heads, n_kv_heads
+    differs = [n > 1 for n in (heads if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
+    is_alone = all(is_own or n == 1 for is_own, n in zip(differs, heads, strict=True))
 
     def work(item: tuple[int, ...], space: Workspace) -> None:
         axes = zip(item, (*batch, G), differs, strict=True)
         with plain_arithmetic():  # a setting of each thread
             for *b, g in product(*([i] if is_own else range(n) for i, n, is_own in axes)):
-                add_group(tuple(b), g)
+                for h in range(g * (H // G), (g + 1) * (H // G)):
+                    add_head(tuple(b), g, h, space)
 
-    def add_group(b: tuple[int, ...], g: int) -> None:
-        head_chunks, head_gradients = (
-            [KeyChunk(*(x[(*b, slice(g, g + 1), ...)] for x in c)) for c in some] for some in (chunks, gradients)
-        )
-        for h in range(g * (H // G), (g + 1) * (H // G)):
-            head: tuple[int | slice, ...] = (*b, slice(h, h + 1))
-            of_bias = tuple(i if is_own else 0 for i, is_own in zip((*b, h), differs, strict=True))
-            sums = None if bias_sums is None else bias_sums[(*of_bias, ...)]
-            # kept apart from other heads: if results are not finite, their rows are reset and computed again
-            head_sums = sums if is_alone or sums is None else xp.zeros_like(sums)
-            dq[(*head, ...)] = kernel(
-                rows_of_head(rows, head), head_chunks, head_gradients, bias_sums=head_sums,
-                region=region.at(head_in_problem(heads, b, h)),
-            )  # fmt: skip
-            if sums is not None and head_sums is not sums:
-                sums[...] += head_sums
+    def add_head(b: tuple[int, ...], g: int, h: int, space: Workspace) -> None:
+        of_bias = tuple(i if is_own else 0 for i, is_own in zip((*b, h), differs, strict=True))
+        sums = None if bias_sums is None else bias_sums[(*of_bias, ...)]
+        # kept apart from other heads: if results are not finite, their rows are reset and computed again
+        head_sums = sums if is_alone or sums is None else namespace_of(sums=sums).zeros_like(sums)
+        add(b, g, h, head_sums, space)
+        if sums is not None and head_sums is not sums:
+            sums[...] += head_sums
 
     items = list(np.ndindex(*(n if is_own else 1 for n, is_own in zip((*batch, G), differs, strict=True))))
-    # items that add to a bias may have heads of all entries, which would be gathered in another order on other threads
-    _share(items, work, threads, _captured(region) if bias_sums is None else None)
-    return dq
+    _share(items, work, threads, captured)
 
 
 def _captured(region: Region) -> CapturedSums | None:

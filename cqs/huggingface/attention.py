@@ -8,7 +8,7 @@ from typing import Any
 import cqs.api
 import cqs.autograd
 from cqs.autograd.sdpa import mask_or_bias
-from cqs.backend.arrays import is_tensor
+from cqs.backend.arrays import is_dual, is_tensor
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
@@ -118,7 +118,7 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
         arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]
-        has_gradients = torch.is_grad_enabled() and any(x.requires_grad for x in arrays)
+        has_gradients = any(is_dual(x) or (x.requires_grad and torch.is_grad_enabled()) for x in arrays)
         if dropout > 0 or has_gradients or is_traced_by_torch() or is_transformed_by_torch():
             attend: Callable[..., tuple[Array, Array]] = partial(cqs.autograd.attention, dropout_p=dropout)
         else:

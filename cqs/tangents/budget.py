@@ -1,0 +1,90 @@
+"""What a pass for tangents needs of memory and time, however it is cut. No tasks are created."""
+
+from dataclasses import dataclass
+from math import prod
+
+from cqs.backward import BiasShape
+from cqs.problem import DTYPES
+from cqs.schedule.call_shape import CallShape
+from cqs.schedule.scratch import blockwise_block, mask_bytes
+from cqs.schedule.settings import largest_block
+from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
+from cqs.units import format_bytes
+
+__all__ = ["TangentCandidate"]
+
+_BLOCKS, _CHANGES = 6, 10  # blocks of scores that a thread holds, and how many more if scores are changed
+_MASK_BLOCKS = 6  # boolean blocks, one byte per pair, that say what is hidden
+_LIKE_OUTPUT = (3, 1)  # arrays like the output, for its tangents and for those of gradients
+_OF_A_ROW = 10  # numbers for each query beside those of its output, such as delta and the share of a sink
+
+
+@dataclass(frozen=True, slots=True)
+class TangentCandidate(PassCandidate):
+    """One way to compute tangents. See `PassCandidate` for the other parameters.
+
+    Parameters
+    ----------
+    is_of_gradients : bool
+        Whether they are those of the gradients, and not of the output.
+    bias : BiasShape, optional
+        Shape of the bias, if the tangent of its gradient is requested.
+    """
+
+    is_of_gradients: bool = False
+    bias: BiasShape | None = None
+
+    def projected_bytes(self) -> int:
+        """Return an upper bound of the peak memory: the tangents, tasks in flight, and results that wait."""
+        p, sizes = self.problem, self.sizes
+        call, a = CallShape.of(p, self.grain, sizes), DTYPES[p.accumulator_dtype].itemsize
+        width = p.width if self.is_of_gradients else 2 * p.value_width + 2
+        result, beside = sizes.query_rows * call.n_heads * width, 0
+        if self.is_of_gradients:
+            result += sizes.key_tokens * call.batch * call.kv_heads * (p.width + p.value_width)
+        if self.bias is not None:
+            strips = 2 * self.n_groups**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
+            of_task = call, strips, sizes.query_rows, sizes.key_tokens
+            result, beside = result + self.bias.most_of_task(*of_task), self.bias.most_beside(*of_task)
+        return self.whole_bytes + self._bytes_of_run(sizes, result * a, 0, self._scratch_bytes(call) + beside * a)
+
+    @property
+    def whole_bytes(self) -> int:
+        """Bytes of the tangents, of their rounded copies, and of what is computed for all queries at once."""
+        p = self.problem
+        a, n_rows = DTYPES[p.accumulator_dtype].itemsize, prod(p.lse_shape)
+        n_bytes = n_rows * a * (_LIKE_OUTPUT[self.is_of_gradients] * p.value_width + _OF_A_ROW)
+        if self.is_of_gradients:
+            n_bytes += sum(map(prod, p.input_shapes.values())) * (a if p.itemsize == a else a + p.itemsize)
+        if self.bias is not None:
+            n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
+        return n_bytes
+
+    def seconds(self, flops: float) -> float:
+        """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
+        p, sizes = self.problem, self.sizes
+        flops *= (5 if self.is_of_gradients else 3) * SLOWDOWNS[self.grain.block_bytes]  # ten products, or six
+        moved = 3 * self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize * 4
+        return self._seconds_of_run(flops, moved)
+
+    @property
+    def call_parts(self) -> int:
+        """Number of key heads of a task that are computed independently. Those that share a bias are one part."""
+        n_entries, kv_heads = largest_block(self.problem, self.grain)
+        *batch, H = self.problem.lse_shape[:-1] if self.bias is None else self.bias.lead
+        return max(min(n_entries, prod(batch)) * min(kv_heads, H), 1)
+
+    @property
+    def remedy(self) -> str:
+        """What to do if this candidate needs the least memory, and still too much."""
+        what = "second derivatives" if self.is_of_gradients else "tangents"
+        return f"raise it: the {what} themselves take {format_bytes(self.whole_bytes)}"
+
+    def _scratch_bytes(self, call: CallShape) -> int:
+        """Bound the scratch memory of a thread: blocks of scores, their rows and keys, and the rows of one head."""
+        rows, columns = blockwise_block(self.grain.block_bytes)
+        rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
+        width = call.width + call.value_width
+        numbers = (_BLOCKS + _CHANGES * self.setting.changes_scores) * rows * columns + 10 * (rows + columns) * width
+        numbers += call.n_queries * (2 * width + _OF_A_ROW) * (self.n_groups > 1)  # strips are joined
+        return numbers * call.itemsize + mask_bytes(call, rows) + _MASK_BLOCKS * rows * columns * call.is_masked
