@@ -101,3 +101,11 @@ def test_slots_of_a_skipped_task_are_freed_after_their_copies(machine: Machine) 
         feed.skip(0)
         arrays = [session.xp.zeros(65 * 8, dtype=np.float32) for _ in reads]  # in the memory of the slots
         assert not any(session.download(array).result().any() for array in arrays)
+
+
+def test_the_stream_that_the_caller_uses_is_still_current_after_a_call(machine: Machine) -> None:
+    import cupy
+
+    stream, x = cupy.cuda.Stream(non_blocking=True).use(), X[:, :20]
+    cqs.attention(x, x, x, backend="cupy")
+    assert cupy.cuda.get_current_stream() == stream

@@ -92,7 +92,7 @@ class CudaDevice:
             cupy.cuda.Device(self.index).synchronize()  # a `score_mod` may read arrays that other streams still write
             cupy.get_default_memory_pool().free_all_blocks()
             session = CudaSession(cupy, self.xp, f"cuda:{self.index}")
-            with own_pool(cupy, memory), session.computing:
+            with own_pool(cupy, memory), _made_current(cupy, session.computing):
                 try:
                     yield session
                 finally:
@@ -115,6 +115,17 @@ def arrays_device(array: Array, memory: int | None = None) -> Iterator[None]:
     load_libraries()
     with array.device, nullcontext() if memory is None else allocate_at_most(cupy, memory):
         yield
+
+
+@contextmanager
+def _made_current(cupy: Any, stream: Any) -> Iterator[None]:
+    """Make a stream current, and afterwards the one before. `with stream` alone forgets one that `use` has chosen."""
+    before = cupy.cuda.get_current_stream()
+    try:
+        with stream:
+            yield
+    finally:
+        before.use()
 
 
 class CudaSession:

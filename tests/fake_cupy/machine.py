@@ -64,15 +64,15 @@ class Machine(Timeline):
         self._local.device = number
 
     @property
-    def streams(self) -> dict[int, list[Any]]:
-        """This thread's stack of current streams for each device."""
+    def streams(self) -> dict[int, Any]:
+        """This thread's current stream for each device."""
         if not hasattr(self._local, "streams"):
             self._local.streams = {}
         return self._local.streams
 
     def current_lane(self) -> Lane:
-        stack = self.streams.get(self.device)
-        return self.lane(self.device, stack[-1].ptr if stack else 0)
+        stream = self.streams.get(self.device)
+        return self.lane(self.device, 0 if stream is None else stream.ptr)
 
     # ------------------------------------------------------------------------------------ memory
     def peak_bytes(self, device: int = 0) -> int:

@@ -71,15 +71,17 @@ class Stream:
         return 0, self.ptr
 
     def __enter__(self) -> "Stream":
-        _stack(self._matching_device()).append(self)
-        _entered().append(now().device)
+        self.use()
+        _entered().append((now().device, self))
         return self
 
     def __exit__(self, *args: object) -> None:
-        _stack(_entered().pop()).pop()
+        """Go back to the stream of the enclosing context, or the null stream. As in CuPy, `use` is forgotten."""
+        device, _ = _entered().pop()
+        now().streams[device] = next((stream for at, stream in reversed(_entered()) if at == device), Stream.null)
 
     def use(self) -> "Stream":
-        _stack(self._matching_device())[-1] = self
+        now().streams[self._matching_device()] = self
         return self
 
     def _matching_device(self) -> int:
@@ -114,14 +116,10 @@ Stream.null = Stream(null=True)
 
 def get_current_stream(device_id: int = -1) -> Stream:
     """Return this thread's current stream of a device, by default of the current device."""
-    return _stack(now().device if device_id == -1 else device_id)[-1]
+    return now().streams.get(now().device if device_id == -1 else device_id, Stream.null)
 
 
-def _stack(device: int) -> list[Stream]:
-    return now().streams.setdefault(device, [Stream.null])
-
-
-def _entered() -> list[int]:
+def _entered() -> list[tuple[int, Stream]]:
     local = now()._local
     if not hasattr(local, "entered"):
         local.entered = []
