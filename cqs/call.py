@@ -13,7 +13,7 @@ import numpy as np
 from cqs.backend import Device
 from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_gradients
 from cqs.backend.cuda import arrays_device
-from cqs.backend.dlpack import borrowed
+from cqs.backend.dlpack import borrowed, stream_of
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError
@@ -118,6 +118,7 @@ def prepare_call(
     default_engine = as_engine(None, q)
     by_numpy = backend != "cupy" and devices is None and kernel in ("auto", "numba", "numpy")
     of_tensors = by_numpy and is_tensor(q)  # as the caller's functions of scores then expect
+    given = q
     (q, k, v, numbers, sink_logits, out), hand_out = borrowed(
         by_cupy=backend == "cupy", by_numpy=by_numpy, q=q, k=k, v=v, bias=numbers, sink_logits=sink_logits,
         out=out,
@@ -128,7 +129,7 @@ def prepare_call(
         problem = AttentionProblem.of(source.q, source.k, source.v, mask=mask, is_causal=is_causal, scale=scale)
         like = like_of(source.q)
         limit = None if memory is None else parse_bytes("memory", memory)
-        stack.enter_context(arrays_device(like, limit))
+        stack.enter_context(arrays_device(like, limit, stream_of(given) if backend == "cupy" else None))
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
         logits = None if sink_logits is None else checked_sink_logits(sink_logits, problem, like=like)
         target = open_output(out, problem, source)

@@ -4,12 +4,14 @@ Import this module only if torch is installed.
 """
 
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from fake_cupy.machine import now
+from fake_cupy.ordering import Lane
 
 
 class FakeCudaTensor(torch.Tensor):
@@ -40,7 +42,12 @@ class FakeCudaTensor(torch.Tensor):
         assert isinstance(stream, int), "the consumer says which of its streams is to wait"
         if self.requires_grad:
             raise BufferError("Can't export tensors that require gradient, use tensor.detach()")
+        now().wait(now().lane(now().device, 0 if stream == 1 else stream), now().record(_lane_of_torch()))
         return self.as_subclass(torch.Tensor).__dlpack__()
+
+
+def _lane_of_torch() -> Lane:
+    return now().lane(now().device, torch.cuda.current_stream(now().device).cuda_stream)
 
 
 def tensor_over(array: Any) -> FakeCudaTensor:
@@ -62,8 +69,15 @@ def install(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         assert array.__dlpack_device__()[0] == 2
         assert array.device.id == now().device, "CuPy exports in the order of the current device's stream"
         assert array.dtype.name != "bfloat16", "which CuPy without ml_dtypes of its own cannot export"
+        now().wait(_lane_of_torch(), now().record(now().current_lane()))
         taken.append(array)
         return tensor_over(array)
 
     monkeypatch.setattr(torch.utils.dlpack, "from_dlpack", from_dlpack)
+    use_stream(monkeypatch, 0)
     return taken
+
+
+def use_stream(monkeypatch: pytest.MonkeyPatch, address: int) -> None:
+    """Make a stream of the fake machine torch's current stream."""
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: SimpleNamespace(cuda_stream=address))

@@ -103,6 +103,28 @@ def test_out_is_given_back_as_it_is_beside_a_new_lse(cupy: ModuleType, taken: li
     assert_exact(on_host(out), *given, lse=lse.owner.get())
 
 
+def test_a_result_that_is_dropped_is_not_reused_while_a_stream_of_torch_reads_it(
+    cupy: ModuleType,  # noqa: F811
+    fake_gpu: Machine,  # noqa: F811
+    taken: list[Any],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    given = arrays()
+    with cupy.cuda.Device(1):
+        stream = cupy.cuda.Stream(non_blocking=True)
+        fake_cuda_tensor.use_stream(monkeypatch, stream.ptr)
+        with stream:
+            tensors = [on_device(cupy, x) for x in given]
+        ones = cupy.ones(1, np.float32)  # on CuPy's own stream, before the call and after it
+        out = cqs.attention(*tensors, backend="cupy", score_mod=lambda score, *_, ones=ones: score * ones)
+        ones[...] = 0
+        with stream:
+            copy = out.owner.copy()  # as the next layer of a model would
+            del out, taken[:]
+            fake_gpu.check()
+            assert_exact(copy.get(), *given)
+
+
 @pytest.mark.parametrize("backend", ["cupy", None])
 def test_an_output_over_an_input_is_refused(
     cupy: ModuleType,  # noqa: F811

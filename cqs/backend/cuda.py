@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -100,8 +101,10 @@ class CudaDevice:
 
 
 @contextmanager
-def arrays_device(array: Array, memory: int | None = None) -> Iterator[None]:
+def arrays_device(array: Array, memory: int | None = None, stream: int | None = None) -> Iterator[None]:
     """Make the device of a CuPy array current, and limit the memory allocated on it. Do nothing for other arrays.
+
+    `stream` is the address of another library's stream that will read the results. It is made current as well.
 
     Raises
     ------
@@ -113,8 +116,27 @@ def arrays_device(array: Array, memory: int | None = None) -> Iterator[None]:
         return
     cupy = import_cupy()
     load_libraries()
-    with array.device, nullcontext() if memory is None else allocate_at_most(cupy, memory):
+    with array.device, nullcontext() if memory is None else allocate_at_most(cupy, memory), _on(cupy, stream):
         yield
+
+
+@contextmanager
+def _on(cupy: Any, address: int | None) -> Iterator[None]:
+    """Compute on another library's stream, after the earlier work of CuPy's current stream and before its later work.
+
+    The pool then reuses the memory of a result only for that stream, which may still read it when it is freed.
+    """
+    before = cupy.cuda.get_current_stream()
+    if address in (None, before.ptr):
+        yield
+        return
+    stream = cupy.cuda.Stream.from_external(SimpleNamespace(__cuda_stream__=lambda: (0, address)))
+    stream.wait_event(before.record())
+    try:
+        with _made_current(cupy, stream):
+            yield
+    finally:
+        before.wait_event(stream.record())
 
 
 @contextmanager

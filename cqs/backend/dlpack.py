@@ -17,7 +17,7 @@ from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, CQSError
 from cqs.types import Array
 
-__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views"]
+__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views", "stream_of"]
 
 _UNREADABLE = (BufferError, TypeError, ValueError, RuntimeError)  # errors for a dtype or layout that only torch has
 
@@ -91,6 +91,11 @@ def plain_views(arrays: Sequence[Any]) -> tuple[Sequence[Array], Callable[[Array
         return [_cpu_tensor_as_numpy(x) for x in arrays], _numpy_as_tensor
     except (*_UNREADABLE, ImportError):  # `borrowed` says why, or knows another way
         return None
+
+
+def stream_of(x: Any) -> int | None:
+    """Return the address of torch's current stream on the device of a CUDA tensor; None for other objects."""
+    return int(import_module("torch").cuda.current_stream(x.device).cuda_stream) if _is_cuda_tensor(x) else None
 
 
 def in_autocast(*tensors: Array, is_eager: bool = False) -> tuple[Array, ...]:

@@ -54,6 +54,13 @@ class Stream:
             lane = now().new_lane(now().device, is_blocking=not non_blocking)
             self.ptr, self.device_id = lane.ptr, lane.device
 
+    @classmethod
+    def from_external(cls, obj: Any) -> "Stream":
+        stream = cls(null=True)
+        version, stream.ptr = obj.__cuda_stream__()
+        assert version == 0
+        return stream
+
     @property
     def _lane(self) -> Lane:
         return now().lane(now().device if self.device_id < 0 else self.device_id, self.ptr)
