@@ -261,3 +261,11 @@ def test_an_operator_follows_autocast() -> None:
     compiled = torch.compile(lambda x: cqs.autograd.attention(x, x, x), backend="aot_eager", fullgraph=True)
     with torch.autocast("cpu", torch.bfloat16):
         torch.testing.assert_close(compiled(x), cqs.autograd.attention(x, x, x))
+
+
+@pytest.mark.skipif(not hasattr(torch.Tag, "cudagraph_unsafe"), reason="needs PyTorch 2.8")
+def test_the_operators_are_kept_out_of_cuda_graphs() -> None:
+    from cqs.autograd import operators  # noqa: F401
+
+    for operator in (torch.ops.cqs.attention, torch.ops.cqs.attention_backward):
+        assert torch.Tag.cudagraph_unsafe in operator.default.tags

@@ -23,10 +23,15 @@ from cqs.types import Array
 __all__ = ["attend"]
 
 _ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, SymInt[] whole, float[] real, str options"
+# A CUDA graph cannot hold what the host does during a call: it reads masks, and uploads parts of them
+_TAGS: dict[str, Any] = {"tags": (torch.Tag.cudagraph_unsafe,)} if hasattr(torch.Tag, "cudagraph_unsafe") else {}
 
 
 @torch.library.custom_op(
-    "cqs::attention", mutates_args=(), schema=f"(Tensor q, Tensor k, Tensor v, {_ARGUMENTS}) -> (Tensor, Tensor)"
+    "cqs::attention",
+    mutates_args=(),
+    schema=f"(Tensor q, Tensor k, Tensor v, {_ARGUMENTS}) -> (Tensor, Tensor)",
+    **_TAGS,
 )
 def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
     """Compute output and log-sum-exp, in the dtype of sums."""
@@ -40,6 +45,7 @@ def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Arr
     mutates_args=(),
     schema=f"(Tensor dout, Tensor dlse, Tensor q, Tensor k, Tensor v, Tensor out, Tensor lse, {_ARGUMENTS}, "
     "bool asks_sinks, bool asks_bias) -> Tensor[]",
+    **_TAGS,
 )
 def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]:
     """Compute the gradients of q, k and v, and those of sink logits and bias that are asked for."""
