@@ -1,8 +1,10 @@
 // Enough of CUDA C++ to run a kernel on the CPU, a block of threads after another. Each thread is a fiber, which hands
 // over to the next where it has to wait for the others; so all of them must get to every barrier and every shuffle.
+// A warp runs up to a barrier of the block before the next warp begins, so that a missing barrier shows.
 #include <setjmp.h>
 #include <ucontext.h>
 
+#include <algorithm>
 #include <cmath>
 #include <cstring>
 #include <tuple>
@@ -24,7 +26,7 @@ constexpr int most_threads = 1024, stack_bytes = 1 << 16;
 ucontext_t scheduler, start[most_threads];
 jmp_buf scheduled, left[most_threads];  // jumps cost less than changes of context, which ask the kernel
 char* stacks = new char[(size_t)most_threads * stack_bytes];
-bool is_started[most_threads], is_done[most_threads];
+bool is_started[most_threads], is_done[most_threads], is_at_barrier;
 double slots[most_threads];
 void (*body)();
 
@@ -34,8 +36,9 @@ void enter() {
     _longjmp(scheduled, 1);
 }
 
-void wait_for_all() {  // the scheduler goes round all threads, so when it comes back all others have got here
+void wait(bool for_block) {  // the scheduler goes round the threads, so when it comes back the others have got here
     const unsigned thread = threadIdx.x;
+    is_at_barrier = for_block;
     if (!_setjmp(left[thread])) _longjmp(scheduled, 1);
 }
 
@@ -50,6 +53,19 @@ void resume(int i) {
     setcontext(&start[i]);
 }
 
+bool run_warp(int first, int last) {  // up to the next barrier of the block; false if it has ended instead
+    for (bool is_any_left = true; is_any_left;) {
+        is_any_left = is_at_barrier = false;
+        for (int i = first; i < last; ++i)
+            if (!is_done[i]) {
+                resume(i);
+                is_any_left = true;
+            }
+        if (is_at_barrier) return true;
+    }
+    return false;
+}
+
 void run_block(int n_threads) {
     getcontext(&scheduler);
     for (int i = 0; i < n_threads; ++i) {
@@ -58,11 +74,7 @@ void run_block(int n_threads) {
     }
     for (bool is_any_left = true; is_any_left;) {
         is_any_left = false;
-        for (int i = 0; i < n_threads; ++i)
-            if (!is_done[i]) {
-                resume(i);
-                is_any_left = true;
-            }
+        for (int i = 0; i < n_threads; i += 32) is_any_left |= run_warp(i, std::min(i + 32, n_threads));
     }
 }
 
@@ -83,16 +95,16 @@ void launch(void (*kernel)(P...), int grid, int threads, void** arguments) {
 }
 }  // namespace on_cpu
 
-inline void __syncthreads() { on_cpu::wait_for_all(); }
+inline void __syncthreads() { on_cpu::wait(true); }
 
-inline void __syncwarp() { on_cpu::wait_for_all(); }
+inline void __syncwarp() { on_cpu::wait(false); }
 
 template <typename T>
 T __shfl_xor_sync(unsigned, T own, int step) {
     on_cpu::slots[threadIdx.x] = own;
-    on_cpu::wait_for_all();
+    on_cpu::wait(false);
     const T other = (T)on_cpu::slots[threadIdx.x ^ step];
-    on_cpu::wait_for_all();
+    on_cpu::wait(false);
     return other;
 }
 

@@ -29,6 +29,7 @@ def library(file: str, option: str) -> ctypes.CDLL:
     header = Path(__file__).with_name("cuda_on_cpu.hpp")
     text = "\n".join([f'#include "{header}"', source, *launchers])
     command = ["g++", "-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", option, "kernel.cpp", "-o", "it.so"]
+    command += ["-fsanitize=alignment", "-fsanitize-undefined-trap-on-error"]  # as on a GPU
     with TemporaryDirectory(prefix="cqs-cuda-") as folder:  # a library that is loaded no longer needs its file
         (Path(folder) / "kernel.cpp").write_text(text, encoding="utf-8")
         subprocess.run(command, cwd=folder, check=True)

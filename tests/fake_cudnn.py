@@ -26,6 +26,7 @@ Alignment = Enum("diagonal_alignment", "TOP_LEFT BOTTOM_RIGHT")
 HeurMode = Enum("heur_mode", "A B FALLBACK")
 Implementation = Enum("attention_implementation", "AUTO COMPOSITE UNIFIED")
 NUMPY = {DataType.FLOAT: np.float32, DataType.HALF: np.float16, DataType.BFLOAT16: ml_dtypes.bfloat16}
+WORKSPACE = 1024  # bytes; more than the smallest allocation
 STEPS = ("validate", "build_operation_graph", "create_execution_plans", "check_support", "build_plans")
 
 
@@ -144,6 +145,7 @@ class pygraph:  # noqa: N801
             "decode": not (n == 1 and (self.left, self.right) != (None, None)),  # refused by older versions
             "float32 output": out.data_type is self.io or self.implementation is Implementation.COMPOSITE,
             "rows": all(t.stride[-1] == 1 and min(t.stride) > 0 for t in (q, k, v, out)),
+            "aligned": all(step % 8 == 0 for t in (q, k, v) for step in t.stride[:-1]),
             "empty": min(B, H, n, s) > 0,
         }
         broken = [name for name, is_kept in rules.items() if not is_kept]
@@ -164,7 +166,7 @@ class pygraph:  # noqa: N801
         self.done.append("build_plans")
 
     def get_workspace_size(self) -> int:
-        return 256
+        return WORKSPACE
 
     def execute(self, pointers: dict[int, int], workspace: int, handle: Handle) -> None:
         assert tuple(self.done) == STEPS
@@ -173,7 +175,7 @@ class pygraph:  # noqa: N801
         with handle.used():
             uses: list[Any] = []
             q, k, v, out, stats = (t.at(pointers[t.uid], uses) for t in self.tensors.values())
-            view_at(workspace, (256,), np.uint8, writes=True, uses=uses)
+            view_at(workspace, (WORKSPACE,), np.uint8, writes=True, uses=uses)
             now().submit(now().lane(now().device, handle.stream), "sdpa", uses, lambda: self._run(q, k, v, out, stats))
 
     def _run(self, q: np.ndarray, k: np.ndarray, v: np.ndarray, out: np.ndarray, stats: np.ndarray) -> None:

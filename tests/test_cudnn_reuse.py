@@ -3,12 +3,14 @@
 import threading
 from types import ModuleType
 
+import numpy as np
 import pytest
 from fake_cupy import cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import CASES, Case, check, computed, cudnn  # noqa: F401
 
 import cqs
 from cqs.kernels import KeyChunk, Region, cudnn_graphs
+from cqs.kernels.by_coverage import Shape
 from cqs.kernels.cudnn import attend
 from cqs.masks import Causal
 from cqs.testing import assert_exact
@@ -77,6 +79,21 @@ def test_a_graph_is_not_used_for_another_scale(cupy: ModuleType, cudnn: ModuleTy
     arrays = Case().arrays()
     for scale in (0.25, 0.5):
         assert_exact(cqs.attention(*arrays, scale=scale, backend="cupy", kernel="cudnn"), *arrays, scale=scale)
+
+
+def test_a_graph_is_not_used_for_another_dtype_or_other_strides(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
+    for dtype, wider in (("bfloat16", None), *(("float16", n) for n in (None, 0, 1, 2, 3))):
+        q, k, v = Case(queries=4, keys=4, dtype=dtype).arrays()
+        arrays = q, k, v, np.zeros(q.shape, np.float32)
+        *inputs, out = (cupy.asarray(np.tile(x, 1 + (n == wider)))[..., :16] for n, x in enumerate(arrays))
+        cudnn_graphs.sdpa(*(x[None] for x in (*inputs, out, cupy.empty((2, 4), np.float32))), scale=1, shape=Shape.FULL)
+        assert_exact(out.get().astype(q.dtype), q, k, v, scale=1)
+
+
+def test_a_handle_is_lent_to_one_thread_at_a_time(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
+    check(cupy, CASES["all"])
+    with cudnn_graphs._lent(cupy) as (_, first), cudnn_graphs._lent(cupy) as (_, second):
+        assert first.handle is not second.handle
 
 
 @pytest.mark.parametrize("heads", [(2, 2), (6, 3), (10, 2), (7, 1)], ids=str)

@@ -108,9 +108,9 @@ def gemmStridedBatchedEx(
         left = rounded[0].mT if not transa else rounded[0]  # op(A), (batch, m, k)
         right = rounded[1].mT if not transb else rounded[1]  # op(B), (batch, k, n)
         with np.errstate(all="ignore"):
-            product = by() * np.matmul(left, right)
             old = keeps() * c.mT.astype(kind) if keeps() != 0 else 0  # cuBLAS does not read C if beta is 0
-            c.mT[...] = (product + old).astype(c.dtype)
+            product = by() * np.matmul(left, right) if by() != 0 else 0  # nor A and B if alpha is 0
+            c.mT[...] = product + old
 
     now().submit(lane, name, uses, work)
 
@@ -194,6 +194,7 @@ def _matrices(
     strides = tuple(dtype.itemsize * by for by in (stride, step, 1))
     if address % dtype.itemsize:
         raise CUBLASError(7, f"{address:#x} is not aligned for {dtype}")
+    assert stride >= 0 or n_batches == 1, "cuBLAS does not promise to step backwards"
     return view_at(address, (n_batches, *shape), dtype, strides, writes=writes, uses=uses)
 
 

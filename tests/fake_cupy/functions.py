@@ -43,7 +43,7 @@ def view(name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any
     plain, named = _unwrap(args, arrays), _unwrap(kwargs, arrays)
     if len(arrays) == 1:
         found = function(*plain, **named)
-        if all(x.size == 0 or np.shares_memory(x, arrays[0]._view, max_work=1) for x in _flat(found)):
+        if all(x.size == 0 or np.may_share_memory(x, arrays[0]._view) for x in _flat(found)):
             return _wrap(found, arrays, None, name)
     return call(name, function, args, kwargs)
 

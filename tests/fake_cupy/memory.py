@@ -59,6 +59,7 @@ class UnownedMemory(BaseMemory):
 
     def __init__(self, ptr: int, size: int, owner: object, device_id: int = -1) -> None:
         self._block = now().find_on_device(ptr, size)
+        assert device_id in (-1, self._block.device), "CuPy would believe it"
         self.ptr, self.size, self._owner, self.device_id = ptr, size, owner, self._block.device
 
 

@@ -1,0 +1,87 @@
+"""A session on a fake GPU: which device it uses, how much of its memory, and copies that take several pieces."""
+
+from typing import Any
+
+import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
+import numpy as np
+import pytest
+from fake_cupy import Machine
+
+import cqs
+from cqs.backend import CudaDevice, cuda, padded_bytes
+from cqs.backend.cuda import arrays_device
+
+
+def test_arrays_may_be_larger_than_all_pinned_buffers(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cuda, "_PINNED_BYTES", 64)
+    arrays = [np.arange(3 * 7 * 9, dtype=dtype).reshape(3, 7, 9).mT for dtype in (np.float16, np.float64)]
+    with CudaDevice(0).opened() as session:
+        slot = session.slot(padded_bytes(arrays))
+        filled = slot.fill(arrays)
+        slot.wait()
+        assert [x.data.ptr % 256 for x in filled] == [0, 0]
+        before = machine.used[0]
+        first, second = (session.download(x + 1) for x in filled)
+        np.testing.assert_array_equal(first.result(), arrays[0] + 1)
+        third = session.download(filled[0])  # while the second is waiting for buffers
+        np.testing.assert_array_equal(third.result(), arrays[0])
+        np.testing.assert_array_equal(second.result(), arrays[1] + 1)
+        assert machine.used[0] == before
+
+
+def test_a_session_ends_after_downloads_that_nobody_has_waited_for(machine: Machine) -> None:
+    with CudaDevice(0).opened() as session:
+        session.download(session.xp.ones(8))
+    assert machine.used[0] == 0
+
+
+def test_the_device_that_is_named_is_the_one_that_is_used(machine: Machine) -> None:
+    import cupy
+
+    with CudaDevice(2).opened() as session:
+        assert session.upload(np.ones(8)).device.id == 2
+    with cupy.cuda.Device(1):
+        taken = cupy.empty(1 << 20, np.uint8)
+    assert CudaDevice(1).free_bytes() == CudaDevice(0).free_bytes() - taken.nbytes
+    with cupy.cuda.Device(0):
+        cupy.empty(1 << 10, np.uint8)  # which stays in the pool of another device
+    assert CudaDevice(1).free_bytes() == machine.memory - taken.nbytes
+    with arrays_device(taken, 4096):
+        assert cupy.empty(8).data.device_id == 1
+
+
+def test_a_session_has_the_memory_that_it_is_given(machine: Machine) -> None:
+    import cupy
+
+    cupy.empty(1 << 20, np.uint8)  # which stays in CuPy's pool until the session begins
+    with CudaDevice(0).opened(4096) as session:
+        assert machine.reserved[0] == 0
+        session.slot(4096)
+        with pytest.raises(MemoryError):
+            session.slot(4097)
+
+
+def test_what_outlives_a_session_is_given_back_when_the_next_one_begins(machine: Machine) -> None:
+    import cupy
+
+    with CudaDevice(1).opened() as session:
+        kept, allocator = session.xp.ones(8), cupy.cuda.get_allocator()
+    del kept
+    with CudaDevice(0).opened(), CudaDevice(1).opened():
+        assert machine.reserved == [0, 0, 0]
+        assert cupy.cuda.get_allocator() == allocator, "a pool that is dropped would lose memory"
+
+
+def test_a_device_refuses_more_than_the_budget_of_a_call(machine: Machine) -> None:
+    import cupy
+
+    def allocates(score: Any, *_: Any) -> Any:
+        try:
+            cupy.empty(5 << 20, np.uint8)
+        except MemoryError:
+            refused.append(True)
+        return score
+
+    x, refused = np.ones((1, 4, 8), np.float32), list[bool]()
+    cqs.attention(x, x, x, backend="cupy", memory="4 MiB", score_mod=allocates)
+    assert refused
