@@ -215,12 +215,15 @@ def test_forward_mode_is_refused_in_graphs_instead_of_giving_zeros() -> None:
             return cqs.autograd.attention(x, x, x) + x
 
     x, forward_ad = numbers(2, 9, 4).detach(), torch.autograd.forward_ad
-    for layer in (torch.export.export(Layer(), (x,)).module(), torch.compile(Layer(), backend="eager")):
+    exported, compiled = torch.export.export(Layer(), (x,)).module(), torch.compile(Layer(), backend="eager")
+    for layer in (exported, compiled):
         layer(x)
-        with pytest.raises(BackendError, match="in reverse mode"):
-            torch.func.jvp(layer, (x,), (x,))
         with pytest.raises(BackendError, match="in reverse mode"), forward_ad.dual_level():
             layer(forward_ad.make_dual(x, x))
+    with pytest.raises(BackendError, match="in reverse mode"):
+        torch.func.jvp(exported, (x,), (x,))
+    expected = torch.func.jvp(lambda x: (x @ x.mT / 2).softmax(-1) @ x + x, (x,), (x,))
+    torch.testing.assert_close(torch.func.jvp(compiled, (x,), (x,)), expected)  # PyTorch runs this without a graph
 
 
 def test_a_model_with_attention_can_be_exported() -> None:

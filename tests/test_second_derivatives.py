@@ -238,3 +238,16 @@ def test_a_gradient_penalty_in_a_layer_of_pytorch() -> None:
             (dx,) = torch.autograd.grad(layer(x).sin().sum(), x, create_graph=True)
             found.append(torch.autograd.grad(dx.square().sum(), list(layer.parameters())))
     torch.testing.assert_close(*found)
+
+
+@pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
+def test_tangents_pass_through_a_model_of_transformers_without_gradients() -> None:
+    from test_huggingface import by, huggingface, model_of, near  # which skips without transformers
+
+    huggingface.register()
+    torch.manual_seed(0)
+    model, forward_ad = model_of("llama"), torch.autograd.forward_ad
+    with torch.no_grad(), forward_ad.dual_level():
+        embeddings = forward_ad.make_dual(*torch.randn(2, 1, 20, 64))
+        found = [by(model, name, inputs_embeds=embeddings).logits for name in ("cqs", "eager")]
+        near(*(forward_ad.unpack_dual(logits).tangent for logits in found))
