@@ -115,10 +115,10 @@ def attention(
 
     Notes
     -----
-    Gradients are computed by `cqs.attention_backward`; see there for their cost. Second derivatives and forward mode
-    are not supported. `grad`, `vjp`, `jacrev` and `vmap` of `torch.func` are, without a `score_mod`; `vmap` makes one
-    call for each entry. `torch.compile` and `torch.export` get an operator, except with dropout, an `engine`, a
-    `score_mod`, or a mask of NumPy arrays or functions.
+    Gradients are computed by `cqs.attention_backward`; see there for their cost. Without a `score_mod`, forward mode,
+    second derivatives and the transforms of `torch.func` work too, in O(T) memory; `vmap` makes one call for each
+    entry. Forward mode cannot be applied twice. `torch.compile` and `torch.export` get an operator, which has only
+    gradients, except with dropout, an `engine`, a `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.

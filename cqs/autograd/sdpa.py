@@ -70,8 +70,8 @@ def scaled_dot_product_attention(
     in the broadcast shape before they are summed. A boolean mask beside `is_causal` is copied, as numbers, and so are
     keys and values with different numbers of heads.
 
-    Unlike PyTorch's function, it takes no nested tensors and has no second derivatives. Dropout follows
-    `torch.manual_seed`, but drops other weights than PyTorch would.
+    Unlike PyTorch's function, it takes no nested tensors. Dropout follows `torch.manual_seed`, but drops other weights
+    than PyTorch would.
     """
     if unknown:
         refuse_unknown(scaled_dot_product_attention, unknown)
