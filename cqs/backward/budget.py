@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from math import prod
 
-from cqs.backward.bias import BiasShape
+from cqs.backward.candidate import GradientCandidate
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
 from cqs.schedule.settings import block_steps, largest_block
-from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
+from cqs.second_pass.budget import SLOWDOWNS
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
@@ -21,20 +21,17 @@ _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
 @dataclass(frozen=True, slots=True)
-class BackwardCandidate(PassCandidate):
-    """One way to run the backward pass of a problem. See `PassCandidate` for the other parameters.
+class BackwardCandidate(GradientCandidate):
+    """One way to run the backward pass of a problem. See `GradientCandidate` for the other parameters.
 
     Parameters
     ----------
-    bias : BiasShape, optional
-        Shape of the bias, if its gradient is requested.
     has_rest : bool
         Whether rounding errors of the log-sum-exps are recovered and used.
     heads_differ : bool
         Whether the heads of a batch entry have their own mask or scores.
     """
 
-    bias: BiasShape | None = None
     has_rest: bool = False
     heads_differ: bool = False
 
@@ -46,45 +43,34 @@ class BackwardCandidate(PassCandidate):
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
         result = (keys + sizes.query_rows * call.n_heads * p.width) * a
-        beside = 0
-        if self.bias is not None:
-            strips = 2 * self.n_groups**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
-            of_task = call, strips, sizes.query_rows, sizes.key_tokens
-            beside = self.bias.most_beside(*of_task) * a
-            # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
-            is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
-            result += 0 if is_whole else self.bias.most_of_task(*of_task) * a
+        of_bias, beside = self._bias_numbers(call, sizes)
+        # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
+        is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
+        result += 0 if is_whole else of_bias * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
         shares = self._of_kernel_calls(call, keys, rows * p.width) * a
         task, whole = read + self._of_rows_and_heads(call, rows) + shares, self.gradient_bytes
         if self.has_rest:  # gradients of the output are copied to be scaled
             task, whole = task + rows * p.value_width * a, whole + BYTES_PER_ROW * prod(p.lse_shape)
-        return whole + self._bytes_of_run(sizes, result, task, self._scratch_bytes(call) + beside)
+        return whole + self._bytes_of_run(sizes, result, task, self._scratch_bytes(call) + beside * a)
 
     @property
     def gradient_bytes(self) -> int:
         """Bytes of new gradients: the sums, and their copies in the dtype of the inputs if that is a different one."""
-        p = self.problem
-        a, n = DTYPES[p.accumulator_dtype].itemsize, sum(map(prod, p.input_shapes.values()))
-        n_bytes = n * (a if p.itemsize == a else a + p.itemsize) if self.setting.output == "new" else 0
-        if self.bias is not None:
-            n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
-        return n_bytes
+        return self._sums_bytes(of_inputs=self.setting.output == "new")
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
         flops *= 2.5 * (1 if self._is_compiled else SLOWDOWNS[self.grain.block_bytes])
-        p, sizes = self.problem, self.sizes
-        moved = 3 * self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize * 4
-        return self._seconds_of_run(flops, moved, 2 * p.value_width)  # the output and its gradient
+        of_a_query = 2 * self.problem.value_width  # the output and its gradient
+        return self._seconds_of_run(flops, self._moved_bytes, of_a_query)
 
     @property
     def call_parts(self) -> int:
         """Number of key heads of a task, or of their shares, that are computed independently; see `per_head`."""
+        if self.bias is not None:
+            return self._head_parts
         n_entries, kv_heads = largest_block(self.problem, self.grain)
-        if self.bias is not None:  # heads that share a bias are one part
-            *batch, H = self.bias.lead
-            return max(min(n_entries, prod(batch)) * min(kv_heads, H), 1)
         n_calls, n_heads = (n_entries, kv_heads) if self._is_by_entry else (1, n_entries * kv_heads)
         has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
         return max(n_calls * n_heads * (-(-BACKWARD_SHARES // max(n_heads, 1)) if has_shares else 1), 1)

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing
-from dataclasses import replace
 from functools import partial
 from math import prod
 from typing import Any, Literal, Never, Unpack, overload
@@ -17,6 +16,7 @@ from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape
 from cqs.backward.budget import BackwardCandidate
+from cqs.backward.candidate import plan_gradients
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
@@ -35,7 +35,7 @@ from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
-from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
+from cqs.second_pass.budget import budget_beside
 from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input
@@ -299,14 +299,10 @@ def _plan(
     bias: BiasShape | None,
     has_rest: bool,
 ) -> Plan:
-    """Return the plan; see `fastest_within` and `BackwardCandidate` for the arguments."""
+    """Return the plan; see `plan_gradients` and `BackwardCandidate` for the arguments."""
     heads_differ = any(prod(x.lead[-1:]) > 1 for x in (problem.mask, scores) if x is not None)
-    make = partial(BackwardCandidate, bias=bias, has_rest=has_rest, heads_differ=heads_differ)
-    if scheduler.memory is not None:
-        return fastest_within(make, problem, scheduler, read).plan()
-    if bias is not None:  # each block of heads would return all of a bias that they share, and a strategy makes none
-        scheduler = replace(scheduler, strategy=scheduler.strategies_for(problem)[0])
-    return plan_without_budget(make, problem, scheduler, read)
+    make = partial(BackwardCandidate, has_rest=has_rest, heads_differ=heads_differ)
+    return plan_gradients(make, problem, scheduler, read, bias)
 
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:

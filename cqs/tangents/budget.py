@@ -3,12 +3,11 @@
 from dataclasses import dataclass
 from math import prod
 
-from cqs.backward import BiasShape
+from cqs.backward.candidate import GradientCandidate
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
-from cqs.schedule.settings import largest_block
-from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
+from cqs.second_pass.budget import SLOWDOWNS
 from cqs.units import format_bytes
 
 __all__ = ["TangentCandidate"]
@@ -20,32 +19,26 @@ _OF_A_ROW = 10  # numbers for each query beside those of its output, such as del
 
 
 @dataclass(frozen=True, slots=True)
-class TangentCandidate(PassCandidate):
-    """One way to compute tangents. See `PassCandidate` for the other parameters.
+class TangentCandidate(GradientCandidate):
+    """One way to compute tangents. See `GradientCandidate` for the other parameters.
 
     Parameters
     ----------
     is_of_gradients : bool
         Whether they are those of the gradients, and not of the output.
-    bias : BiasShape, optional
-        Shape of the bias, if the tangent of its gradient is requested.
     """
 
     is_of_gradients: bool = False
-    bias: BiasShape | None = None
 
     def projected_bytes(self) -> int:
         """Return an upper bound of the peak memory: the tangents, tasks in flight, and results that wait."""
         p, sizes = self.problem, self.sizes
         call, a = CallShape.of(p, self.grain, sizes), DTYPES[p.accumulator_dtype].itemsize
         width = p.width if self.is_of_gradients else 2 * p.value_width + 2
-        result, beside = sizes.query_rows * call.n_heads * width, 0
+        result, beside = self._bias_numbers(call, sizes)
+        result += sizes.query_rows * call.n_heads * width
         if self.is_of_gradients:
             result += sizes.key_tokens * call.batch * call.kv_heads * (p.width + p.value_width)
-        if self.bias is not None:
-            strips = 2 * self.n_groups**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
-            of_task = call, strips, sizes.query_rows, sizes.key_tokens
-            result, beside = result + self.bias.most_of_task(*of_task), self.bias.most_beside(*of_task)
         return self.whole_bytes + self._bytes_of_run(sizes, result * a, 0, self._scratch_bytes(call) + beside * a)
 
     @property
@@ -54,25 +47,17 @@ class TangentCandidate(PassCandidate):
         p = self.problem
         a, n_rows = DTYPES[p.accumulator_dtype].itemsize, prod(p.lse_shape)
         n_bytes = n_rows * a * (_LIKE_OUTPUT[self.is_of_gradients] * p.value_width + _OF_A_ROW)
-        if self.is_of_gradients:
-            n_bytes += sum(map(prod, p.input_shapes.values())) * (a if p.itemsize == a else a + p.itemsize)
-        if self.bias is not None:
-            n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
-        return n_bytes
+        return n_bytes + self._sums_bytes(of_inputs=self.is_of_gradients)
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
-        p, sizes = self.problem, self.sizes
         flops *= (5 if self.is_of_gradients else 3) * SLOWDOWNS[self.grain.block_bytes]  # ten products, or six
-        moved = 3 * self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize * 4
-        return self._seconds_of_run(flops, moved)
+        return self._seconds_of_run(flops, self._moved_bytes)
 
     @property
     def call_parts(self) -> int:
-        """Number of key heads of a task that are computed independently. Those that share a bias are one part."""
-        n_entries, kv_heads = largest_block(self.problem, self.grain)
-        *batch, H = self.problem.lse_shape[:-1] if self.bias is None else self.bias.lead
-        return max(min(n_entries, prod(batch)) * min(kv_heads, H), 1)
+        """Number of key heads of a task that are computed independently."""
+        return self._head_parts
 
     @property
     def remedy(self) -> str:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from cqs.backend.arrays import namespace_of, plain_arithmetic, row_dots
 from cqs.backward import BiasShape, GradientAdder, GradientResult, sink_logits_backward
+from cqs.backward.candidate import plan_gradients
 from cqs.backward.source import defined_dlse
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.in_order import InOrder
@@ -16,7 +17,6 @@ from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, with_numbers
-from cqs.second_pass.budget import fastest_within, plan_without_budget
 from cqs.sources import ArrayInput, ArraySource
 from cqs.tangents.budget import TangentCandidate
 from cqs.tangents.worker import TangentWorker
@@ -176,13 +176,8 @@ def _prepared(
     shape = BiasShape.of(x.bias, problem) if asks_bias else None
     setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(engine, x.q))
     scheduler = Scheduler(x.workers, x.strategy, x.memory, setting)
-    make = partial(TangentCandidate, is_of_gradients=is_of_gradients, bias=shape)
-    read = {"q": source.q, "k": source.k, "v": source.v}
-    if x.memory is not None:
-        plan = fastest_within(make, problem, scheduler, read).plan()
-    else:  # each block of heads would return all of a bias that they share, and a strategy makes none
-        strategy = scheduler.strategies_for(problem)[0] if asks_bias else x.strategy
-        plan = plan_without_budget(make, problem, replace(scheduler, strategy=strategy), read)
+    make = partial(TangentCandidate, is_of_gradients=is_of_gradients)
+    plan = plan_gradients(make, problem, scheduler, {"q": source.q, "k": source.k, "v": source.v}, shape)
     zero = xp.zeros((), dtype=x.q.dtype, device=x.q.device)
     dots = (xp.broadcast_to(zero, y.shape) if d is None else d for y, d in zip((x.q, x.k, x.v), dot[:3], strict=True))
     worker = TangentWorker(
