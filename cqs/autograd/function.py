@@ -301,11 +301,16 @@ def _kept(ctx: Any) -> list[Any]:
 
 
 def _are_zero(*derivatives: Array | None) -> bool:
-    """Whether all gradients or tangents are None. Raise an error for several at once, outside of `torch.func`."""
+    """Whether all gradients or tangents are None; see also `_refuse_batched`."""
+    _refuse_batched(*derivatives)
+    return all(x is None for x in derivatives)
+
+
+def _refuse_batched(*derivatives: Array | None) -> None:
+    """Raise an error for several gradients or tangents at once, outside of `torch.func`."""
     if any(x is not None and torch._C._functorch.is_legacy_batchedtensor(x) for x in derivatives):
         rule, got = "be one gradient", "several, as with `vectorize=True` or `is_grads_batched=True`"
         raise BackendError.of("dout", rule, got, "leave that out, or use `torch.func.jacrev` or `torch.vmap`")
-    return all(x is None for x in derivatives)
 
 
 def _tangents(options: Options, direction: Sequence[Array | None], *kept: Any) -> OutputTangents:
@@ -313,7 +318,7 @@ def _tangents(options: Options, direction: Sequence[Array | None], *kept: Any) -
     if options.keywords["score_mod"] is not None:
         rule, got = "be differentiated once, in reverse mode", "a tangent, or a derivative of a gradient"
         raise OptionError.of("score_mod", rule, got, "express it by `softcap` and `bias`, or use PyTorch's attention")
-    _are_zero(*direction)
+    _refuse_batched(*direction)
     return OutputTangents(*Tangents.of(options, *direction, *kept))
 
 
