@@ -10,7 +10,7 @@ from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
 from cqs.schedule.scratch import LINE_BYTES, PANEL
 
 from .number import ITEM, OWN_KIND, REAL, as_real
-from .vectors import LANES, compiled, load, load_bfloat16, load_float16, pointer, spread, store, transpose
+from .vectors import LANES, VECTOR_BYTES, compiled, load, load_bfloat16, load_float16, pointer, spread, store, transpose
 
 __all__ = [
     "COPIED",
@@ -202,11 +202,18 @@ def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
     address, head_bytes, row_bytes = queries[batch, 0], queries[batch, 1], queries[batch, 2]
     item_bytes, kind, width = queries[batch, 3], queries[batch, 4], queries[batch, 5]
     stride = padded(width) * ITEM
+    is_plain = kind == OWN_KIND and item_bytes == ITEM and width % LANES == 0
     r, i = divmod(lane, n_rows)
-    for j in range(padded(n_lanes)):
-        row = address + (head + r) * head_bytes + (first + i) * row_bytes
-        copy_row(row, item_bytes, kind, width if j < n_lanes else 0, factor, rows + j * stride, padded(width))
+    for j in range(n_lanes):
+        row, target = address + (head + r) * head_bytes + (first + i) * row_bytes, rows + j * stride
+        if is_plain:  # for such short rows, a call of `copy_row` takes longer than the copy
+            for offset in range(0, stride, VECTOR_BYTES):
+                store(load(row + offset) * spread(factor), target + offset)
+        else:
+            copy_row(row, item_bytes, kind, width, factor, target, padded(width))
         r, i = (r, i + 1) if i + 1 < n_rows else (r + 1, 0)
+    for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
+        store(spread(_ZERO), target)
 
 
 @compiled(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64, int64))
