@@ -19,6 +19,7 @@ from cqs.kernels.compiled.functions import LIFT, log1p
 from cqs.kernels.compiled.products import multiply, multiply_ahead
 from cqs.kernels.compiled.vectors import LANES, VECTOR_BYTES, load, store
 from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import Change
 from cqs.kernels.numba.tables import FLOAT32, KINDS, places
 from cqs.schedule.scratch import PANEL
@@ -52,6 +53,29 @@ def test_weights_are_exact_to_a_unit_in_the_last_place_down_to_the_smallest_numb
     units = np.spacing((expected * LIFTED).astype(np.float32)).astype(np.float64) / LIFTED
     assert (np.abs(found.reshape(-1) - expected) / units).max() <= 1
     assert np.any((found > 0) & (found < np.finfo(np.float32).tiny))
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_powers_have_the_same_bits_with_and_without_the_instructions_of_avx512(dtype: str) -> None:
+    functions, vectors = (compiled(name, dtype) for name in ("functions", "vectors"))
+    if not vectors.HAS_SCALING:
+        pytest.skip("needs AVX-512")
+    ties, others = np.arange(-2600, 121) / 2, np.random.default_rng(0).uniform(-1300, 60, 100_000)
+    x = np.concatenate([ties, others, others / 7, [-np.inf, np.nan, -3e38, -1e-44]]).astype(dtype)
+    x = np.resize(x, (-(-len(x) // vectors.LANES), vectors.LANES))
+
+    def powers(exp2, factor):
+        @njit
+        def replace_all(address, n, factor):
+            for place in range(address, address + n * VECTOR_BYTES, VECTOR_BYTES):
+                vectors.store(exp2(vectors.load(place) * vectors.spread(factor)), place)
+
+        found = x.copy()
+        replace_all(found.ctypes.data, len(found), x.dtype.type(factor))
+        return found
+
+    for factor in (1, 0.7):  # a product must not be fused with what follows
+        np.testing.assert_array_equal(powers(functions.lifted_exp2, factor), powers(functions._lifted_exp2, factor))
 
 
 @pytest.mark.parametrize(

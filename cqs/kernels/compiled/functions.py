@@ -2,16 +2,17 @@
 
 from llvmlite import ir
 from numba import njit
+from numba.core import cgutils
 from numba.extending import intrinsic
 
 from .number import IS_DOUBLE, LIMITS, as_real
-from .vectors import INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
+from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
 
 __all__ = ["LIFT", "exp", "lifted_exp2", "log1p", "tanh"]
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
-_SHIFT = 128 if IS_DOUBLE else 64  # 2^(n + _SHIFT) is a normal number for all n that occur
+_SHIFT = 129 if IS_DOUBLE else 65  # 2^(n + _SHIFT) is a normal number for all n that occur; odd, so ties go to even n
 # Adding this rounds a number to an integer n. The last bits of the sum are then the exponent bits of 2^(n + _SHIFT).
 _ROUNDER = as_real(1.5 * 2.0**_DIGITS + _SHIFT + LIMITS.maxexp - 1)
 _LEAST_2 = as_real(LIMITS.minexp - _SHIFT)  # for these exponents and below, powers are 0
@@ -60,16 +61,51 @@ _POWER = (
         0.24022650695910097, 0.6931471805599453, 1,
     ),
 )  # fmt: skip
-_power, _lifted_power = (_polynomial(*_POWER, 2.0 ** (lift - _SHIFT)) for lift in (0, LIFT))
+_power, _lifted_power, _scaled_power = (_polynomial(*_POWER, 2.0**n) for n in (-_SHIFT, LIFT - _SHIFT, LIFT))
+
+
+def _avx512(builder, name, *operands):
+    """Generate an instruction of AVX-512 for all lanes, with the usual rounding."""
+    operands = *operands, ir.Constant(VECTOR, ir.Undefined), ir.IntType(LANES)(2**LANES - 1), ir.IntType(32)(4)
+    kind, suffix = ir.FunctionType(VECTOR, [x.type for x in operands]), "pd" if IS_DOUBLE else "ps"
+    function = cgutils.get_or_insert_function(builder.module, kind, f"llvm.x86.avx512.mask.{name}.{suffix}.512")
+    return builder.call(function, operands)
+
+
+@intrinsic
+def _fraction(typing, x):
+    """Return x minus the nearest integer; 0 if x is infinite."""
+    return VECTOR_TYPE(VECTOR_TYPE), lambda _, builder, __, args: _avx512(builder, "reduce", *args, ir.IntType(32)(0))
+
+
+@intrinsic
+def _scaled(typing, series, x, fraction):
+    """Return `series` times 2^(x - `fraction`), rounded once; 0 if x is -inf."""
+
+    def generate(_, builder, __, args):
+        whole = builder.fsub(args[1], args[2])  # no integer if it were fused with a multiplication that gives x
+        return _avx512(builder, "scalef", args[0], whole)
+
+    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
 @njit(nogil=True, forceinline=True)
-def lifted_exp2(x):
-    """Return 2^(x + LIFT) for x <= 0, with an error of at most 1 ulp; NaN for NaN."""
+def _lifted_exp2_by_scaling(x):
+    """Do what `_lifted_exp2` does, with the same bits, in 9 instructions of AVX-512 instead of 12."""
+    fraction = _fraction(x)
+    return _scaled(_scaled_power(fraction), x, fraction)
+
+
+@njit(nogil=True, forceinline=True)
+def _lifted_exp2(x):
+    """Return 2^(x + LIFT) for x <= 60, with an error of at most 1 ulp; NaN for NaN."""
     least, rounder = spread(_LEAST_2), spread(_ROUNDER)
     powers = where_less(x, least, least, x)
     rounded = powers + rounder
     return _times_power_of_2(_lifted_power(powers - (rounded - rounder)), rounded)
+
+
+lifted_exp2 = _lifted_exp2_by_scaling if HAS_SCALING else _lifted_exp2
 
 
 @njit(nogil=True, forceinline=True)

@@ -23,6 +23,7 @@ __all__ = [
     "HAS_32_REGISTERS",
     "HAS_AMX_TILES",
     "HAS_FLOAT16",
+    "HAS_SCALING",
     "INTEGERS",
     "LANES",
     "VECTOR",
@@ -51,6 +52,7 @@ _FEATURES = _NAMED.split(",")
 _IS_ARM = _SYSTEM.startswith(("aarch64", "arm64"))  # all have the features needed here, listed or not
 _HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
 HAS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
+HAS_SCALING = _HAS_512_BITS and "+avx512dq" in _FEATURES  # instructions for fractions, and for powers of 2
 HAS_32_REGISTERS = _IS_ARM or _HAS_512_BITS
 _HAS_AMX = {"+amx-tile", "+amx-bf16", "+avx512f", "+avx512bw"} <= set(_FEATURES) and platform.system() == "Linux"
 HAS_AMX_TILES = _HAS_AMX and not IS_DOUBLE
