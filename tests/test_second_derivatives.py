@@ -206,6 +206,39 @@ def test_empty_inputs_have_derivatives_of_0(T: int, S: int, batch: int) -> None:
         assert not flat(way(ours)(*inputs)).any()
 
 
+@pytest.mark.parametrize("outer", ["q", "dout"])
+def test_a_gradient_can_be_differentiated_forwards_by_dout_and_then_once_more(outer: str) -> None:
+    q, k, v, dout, u = numbers(*[(1, 4, 3)] * 5)
+
+    def twice(f: Function) -> Any:
+        def once(q: Any, dout: Any) -> Any:
+            back = func.vjp(lambda x: f(x, k, v)[0], q)[1]
+            return func.jvp(lambda d: back(d.sin())[0], (dout,), (u,))[1]
+
+        return tangent(lambda x: once(x, dout))(q) if outer == "q" else tangent(partial(once, q))(dout)
+
+    torch.testing.assert_close(twice(ours), twice(formula))
+
+
+def test_nan_in_the_gradient_of_a_row_that_sees_no_key_has_no_effect() -> None:
+    *inputs, dout = numbers(*[(1, 4, 3)] * 3, (4, 4), (1,), (1, 4, 3))
+
+    def second(number: float) -> Any:
+        leaves, filled = [x.clone().requires_grad_() for x in inputs], dout.index_fill(1, torch.tensor(0), number)
+        first = torch.autograd.grad(ours(*leaves, mask=Causal(-1))[0], leaves, filled, create_graph=True)
+        return torch.autograd.grad(flat(first).sin().sum(), leaves)
+
+    torch.testing.assert_close(second(torch.nan), second(0))
+
+
+@pytest.mark.parametrize("mode", [torch.enable_grad, torch.no_grad])
+def test_a_dual_tensor_in_a_score_mod_is_refused(mode: Function) -> None:
+    with mode(), forward_ad.dual_level():
+        w = forward_ad.make_dual(*numbers((), ()))
+        with pytest.raises(OptionError, match="a function that uses a dual tensor"):
+            attention(*numbers(*[(1, 4, 3)] * 3), score_mod=lambda score, b, h, i, j: score * w)
+
+
 def test_a_score_mod_is_refused() -> None:
     (x,), w = numbers((1, 5, 2)), torch.ones((), requires_grad=True)
     f = partial(attention, score_mod=lambda score, b, h, i, j: score * w)

@@ -82,11 +82,8 @@ class Uses:
 
     def __init__(self, score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
         self._notice = partial(_noticed, score_mod, q.detach().new_empty(0), problem)
-        heads = [*((b, 0) for b in range(prod(problem.batch))), *((0, h) for h in range(1, problem.n_heads))]
+        heads = _some_heads(problem)
         noticed, self._heads = self._notice(heads), [heads[0], heads[-1]]
-        if any(map(is_dual, noticed.used.values())):
-            rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
-            raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
         if noticed.random and self._notice(heads).random:  # twice, since it may draw once and keep the numbers
             rule, got = "give the same answers in both passes", f"a function that calls `{noticed.random}`"
             remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
@@ -129,7 +126,10 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
         If it is refused by `checked_score_mod`, is random, or cannot be differentiated. Also if it captures tensors
         that require gradients, and the engine sends tasks to other processes, which have copies of them.
     """
-    if not torch.is_grad_enabled() or not callable(score_mod) or is_empty(problem):
+    is_called = callable(score_mod) and not is_empty(problem)
+    if is_called and torch.autograd.forward_ad._current_level >= 0:  # forward mode goes on inside `no_grad`
+        _refuse_dual(score_mod, q, problem)
+    if not (is_called and torch.is_grad_enabled()):
         return checked_score_mod(score_mod, q, problem, of_tensors=True), None
     with refusing_sharded("score_mod"):
         uses = Uses(score_mod, q, problem)
@@ -141,6 +141,20 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     checked = checked_score_mod(function, q, problem, of_tensors=True)
     check_differentiable(checked, q, problem)
     return checked, uses
+
+
+def _refuse_dual(score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
+    """Raise an `OptionError` if a function uses a tensor with a tangent, which would be lost."""
+    with refusing_sharded("score_mod"):
+        used = _noticed(score_mod, q.detach(), problem, _some_heads(problem)).used
+    if any(map(is_dual, used.values())):
+        rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
+        raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
+
+
+def _some_heads(problem: AttentionProblem) -> list[tuple[int, int]]:
+    """Return the first head of each batch entry, and all heads of the first entry."""
+    return [*((b, 0) for b in range(prod(problem.batch))), *((0, h) for h in range(1, problem.n_heads))]
 
 
 def _noticed(

@@ -215,7 +215,8 @@ class Gradients(_Function):
         if not (parts and _are_zero(*direction)):
             known = _tangents(ctx.options, direction, *kept)
             parts.append(Curvature.of(*asks, dout, dlse, *known, *direction, *kept))
-        return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
+        with torch.autograd.forward_ad._set_fwd_grad_enabled(True):  # else the sum loses the tangent of an outer `jvp`
+            return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
 
 
 class Tangents(_Function):

@@ -146,7 +146,7 @@ def gradient_tangents(
     xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(x, dot, is_of_gradients=True, asks_bias=asks_bias)
     of_sinks = None
     with plain_arithmetic():
-        delta, delta_dot = (row_dots(dout, y, x.lse.dtype) for y in (known.out, known.out_dot))
+        delta, delta_dot = (_deltas(dout, y) for y in (known.out, known.out_dot))
         if dlse is not None:
             delta -= defined_dlse(xp, dlse, x.lse)
         if asks_sinks:  # their gradient is the sum of weight * -delta, which is that for no output and -delta as `dlse`
@@ -158,6 +158,12 @@ def gradient_tangents(
     run(plan, replace(worker, of_rows=(*worker.of_rows, *more)), adder.add)
     dq, dk, dv, *of_bias = adder.result()
     return Direction(dq, dk, dv, of_sinks, of_bias[0] if of_bias else None)
+
+
+def _deltas(dout: Array, out: Array) -> Array:
+    """Return the dot products of rows. Those of zeros give 0, since `dout` may be NaN where a query sees no key."""
+    xp, dots = namespace_of(out=out), row_dots(dout, out, out.dtype)
+    return xp.where(xp.any(out, axis=-1), dots, xp.zeros_like(dots))
 
 
 def _of_heads(numbers: Array | None, lse: Array) -> Array | float:
