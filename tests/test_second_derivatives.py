@@ -232,11 +232,12 @@ def test_nan_in_the_gradient_of_a_row_that_sees_no_key_has_no_effect() -> None:
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.no_grad])
-def test_a_dual_tensor_in_a_score_mod_is_refused(mode: Function) -> None:
+@pytest.mark.parametrize(("f", "head"), [(attention, 0), (attention, 1), (cqs.attention, 0)])
+def test_a_dual_tensor_in_a_score_mod_is_refused(f: Function, head: int, mode: Function) -> None:
     with mode(), forward_ad.dual_level():
         w = forward_ad.make_dual(*numbers((), ()))
         with pytest.raises(OptionError, match="a function that uses a dual tensor"):
-            attention(*numbers(*[(1, 4, 3)] * 3), score_mod=lambda score, b, h, i, j: score * w)
+            f(*numbers(*[(2, 4, 3)] * 3), score_mod=lambda score, b, h, i, j: score * w if h == head else score)
 
 
 def test_a_score_mod_is_refused() -> None:

@@ -20,7 +20,7 @@ from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import refusing_sharded
 from cqs.problem import AttentionProblem
-from cqs.scores.score_mod import Capturing, ScoreMod, checked_score_mod, is_empty, made_up
+from cqs.scores.score_mod import DUAL, Capturing, ScoreMod, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
@@ -144,12 +144,11 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
 
 
 def _refuse_dual(score_mod: Callable[..., Array], q: Array, problem: AttentionProblem) -> None:
-    """Raise an `OptionError` if a function uses a tensor with a tangent, which would be lost."""
+    """Raise an `OptionError` if a function uses a tensor with a tangent in any head. That would be lost."""
     with refusing_sharded("score_mod"):
         used = _noticed(score_mod, q.detach(), problem, _some_heads(problem)).used
     if any(map(is_dual, used.values())):
-        rule, got = "be differentiated in reverse mode", "a function that uses a dual tensor"
-        raise OptionError.of("score_mod", rule, got, "`detach` it, or compute attention by PyTorch")
+        raise OptionError.of("score_mod", *DUAL)
 
 
 def _some_heads(problem: AttentionProblem) -> list[tuple[int, int]]:

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
-from cqs.backend.arrays import is_of_jax, is_tensor, namespace_of, on_host
+from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_host
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
@@ -20,6 +20,7 @@ from cqs.problem import AttentionProblem
 from cqs.types import Array
 
 __all__ = [
+    "DUAL",
     "LOST",
     "Capturing",
     "OfTensors",
@@ -38,6 +39,11 @@ LOST = (  # rule, value and remedy of an error
     "not use what requires gradients, which would be lost",
     "a result that requires them",
     "`detach` it, or call `cqs.autograd.attention`, and use it there in all heads, by functions of PyTorch itself",
+)
+DUAL = (
+    "be differentiated in reverse mode",
+    "a function that uses a dual tensor",
+    "`detach` it, or compute attention by PyTorch",
 )
 _FIRST = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)  # query 0 and key 0
 
@@ -85,6 +91,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         return called(calling)
     if getattr(new, "requires_grad", False) and not isinstance(score_mod, Capturing):
         raise OptionError.of("score_mod", *LOST)
+    if is_tensor(new) and is_dual(new):
+        raise OptionError.of("score_mod", *DUAL)
     function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
