@@ -7,8 +7,9 @@ Three products serve all first and second derivatives. With the Jacobian J of at
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Never, cast
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any, NamedTuple, Never, Self, cast
 
 import torch
 
@@ -54,6 +55,8 @@ class Options:
         Function of a seed that returns a further mask: the pairs that dropout keeps, or the others.
     answers : dict
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
+    asks_sinks, asks_bias : bool
+        Whether a pass for gradients computes those of the sink logits, and of the bias.
     """
 
     keywords: dict[str, Any]
@@ -61,6 +64,12 @@ class Options:
     uses: Uses | None
     dropout: Callable[[int], Mask] | None = None
     answers: dict[str, str] = field(default_factory=dict)
+    asks_sinks: bool = False
+    asks_bias: bool = False
+
+    def asking(self, asked: "Inputs | Direction") -> Self:
+        """Return the options of a pass for gradients, given whether each input needs one."""
+        return replace(self, asks_sinks=bool(asked.sink_logits), asks_bias=bool(asked.bias))
 
     def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
@@ -84,7 +93,24 @@ class Inputs(NamedTuple):
     seed: Any
 
 
-_N_INPUTS, _N_DOTS = len(Inputs._fields), len(Direction._fields)
+class Cotangents(NamedTuple):
+    """Gradients of output and log-sum-exp, or None for 0."""
+
+    dout: Array | None
+    dlse: Array | None
+
+
+class Forward(NamedTuple):
+    """Results of the forward pass. For 16-bit tensors, the output is not rounded yet."""
+
+    out: Array
+    lse: Array
+
+
+def _grouped(flat: Sequence[Any], *groups: Any) -> list[Any]:
+    """Cut the first of some arguments into named tuples of these types. `Array` stands for a single argument."""
+    rest = iter(flat)
+    return [next(rest) if group is Array else group(*islice(rest, len(group._fields))) for group in groups]
 
 
 def attend(options: Options, inputs: Inputs) -> tuple[Array, Array]:
@@ -140,7 +166,7 @@ class Attention(_Function):
 
         The third result is the output before it was rounded to 16 bits, or None. Only results can be saved.
         """
-        x = Inputs(*arguments[:_N_INPUTS])
+        (x,) = _grouped(arguments, Inputs)
         out, lse = forward(x.q, x.k, x.v, *options.of_pass(x))
         options.answers.update(answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v))
         if options.uses is not None:
@@ -151,7 +177,7 @@ class Attention(_Function):
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
         """Keep what the backward pass needs. PyTorch raises an error if a saved tensor is changed before that."""
         ctx.options, *arguments = inputs
-        (out, lse, wide), x = output, Inputs(*arguments[:_N_INPUTS])
+        (out, lse, wide), (x,) = output, _grouped(arguments, Inputs)
         if wide is not None:
             ctx.mark_non_differentiable(wide)
         if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
@@ -163,58 +189,57 @@ class Attention(_Function):
         """Return the gradients of all arguments."""
         if _are_zero(dout, dlse):  # as from `Gradients`, whose own derivative includes that through the output
             return (None,) * len(ctx.needs_input_grad)
-        asked = Inputs(*ctx.needs_input_grad[1 : 1 + _N_INPUTS])
-        gradients = Gradients.of(ctx.options, asked.sink_logits, asked.bias, dout, dlse, *_kept(ctx))
-        dq, dk, dv, of_sinks, of_bias, *of_captured = gradients
+        (asked,) = _grouped(ctx.needs_input_grad[1:], Inputs)
+        dq, dk, dv, of_sinks, of_bias, *of_captured = Gradients.of(ctx.options.asking(asked), dout, dlse, *_kept(ctx))
         return None, *Inputs(dq, dk, dv, of_sinks, of_bias, mask=None, seed=None), *of_captured
 
     @staticmethod
     def jvp(ctx: Any, _: None, *dots: Array | None) -> Results:
         """Return the tangents of the results."""
-        _out, lse, *inputs = _kept(ctx)
-        known = _tangents(ctx.options, dots[:_N_DOTS], lse, *inputs)
-        return known.out_dot.to(Inputs(*inputs).q.dtype), known.lse_dot, None
+        (direction,), (results, x) = _grouped(dots, Direction), _grouped(_kept(ctx), Forward, Inputs)
+        known = _tangents(ctx.options, direction, results.lse, x)
+        return known.out_dot.to(x.q.dtype), known.lse_dot, None
 
 
 class Gradients(_Function):
     """The backward pass of `Attention`."""
 
     @staticmethod
-    def forward(
-        options: Options, asks_sinks: bool, asks_bias: bool, dout: Array | None, dlse: Array | None, out: Array,
-        lse: Array, *inputs: Any,
-    ) -> Results:  # fmt: skip
+    def forward(options: Options, *arguments: Any) -> Results:
         """Compute the gradients that `cqs.autograd.passes.backward` returns."""
-        x = _unchanged(options, inputs)
-        saved = x.q, x.k, x.v, out, lse
-        return backward(dout, dlse, saved, *options.of_pass(x), asks_sinks=asks_sinks, asks_bias=asks_bias)
+        d, results, x = _grouped(arguments, Cotangents, Forward, Inputs)
+        _check_unchanged(options, x)
+        return backward(
+            d.dout, d.dlse, (x.q, x.k, x.v, *results), *options.of_pass(x), asks_sinks=options.asks_sinks,
+            asks_bias=options.asks_bias,
+        )  # fmt: skip
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
         """Keep all arguments, in case the gradients are differentiated."""
-        ctx.options, ctx.asks_sinks, ctx.asks_bias, *arguments = inputs
+        ctx.options, *arguments = inputs
         _keep(ctx, *arguments)
 
     @staticmethod
     def backward(ctx: Any, *direction: Array | None) -> Results:
-        """Return the gradients of all arguments. Those through `out` and `lse` are part of those of the inputs."""
+        """Return the gradients of all arguments. Those through `Forward` are part of those of the inputs."""
         if _are_zero(*direction):
             return (None,) * len(ctx.needs_input_grad)
-        dout, dlse, _, *kept = _kept(ctx)
-        known = _tangents(ctx.options, direction, *kept)
-        of_inputs = _of_inputs(ctx, dout, dlse, *known, *direction, *kept)
-        of_dout = None if dout is None else known.out_dot.to(dout.dtype)
-        return None, None, None, of_dout, None if dlse is None else known.lse_dot, None, None, *of_inputs
+        d, results, x = _grouped(_kept(ctx), Cotangents, Forward, Inputs)
+        known = _tangents(ctx.options, direction, results.lse, x)
+        of_dout = None if d.dout is None else known.out_dot.to(d.dout.dtype)
+        of_dlse = None if d.dlse is None else known.lse_dot
+        return None, of_dout, of_dlse, *Forward(None, None), *_of_inputs(ctx, *d, *known, *direction, results.lse, *x)
 
     @staticmethod
-    def jvp(ctx: Any, *dots: Array | None) -> Results:
+    def jvp(ctx: Any, _: None, *dots: Array | None) -> Results:
         """Return the tangents of the gradients: for those of the inputs, plus for those of `dout` and `dlse`."""
-        (dout, dlse, out, *kept), asks = _kept(ctx), (ctx.options, ctx.asks_sinks, ctx.asks_bias)
-        _, _, _, dout_dot, dlse_dot, _, _, *direction, _, _ = dots
-        parts = [] if _are_zero(dout_dot, dlse_dot) else [Gradients.of(*asks, dout_dot, dlse_dot, out, *kept)]
+        d, results, x = _grouped(_kept(ctx), Cotangents, Forward, Inputs)
+        d_dot, _, direction = _grouped(dots, Cotangents, Forward, Direction)
+        parts = [] if _are_zero(*d_dot) else [Gradients.of(ctx.options, *d_dot, *results, *x)]
         if not (parts and _are_zero(*direction)):
-            known = _tangents(ctx.options, direction, *kept)
-            parts.append(Curvature.of(*asks, dout, dlse, *known, *direction, *kept))
+            known = _tangents(ctx.options, direction, results.lse, x)
+            parts.append(Curvature.of(ctx.options, *d, *known, *direction, results.lse, *x))
         with torch.autograd.forward_ad._set_fwd_grad_enabled(True):  # else the sum loses the tangent of an outer `jvp`
             return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
 
@@ -225,7 +250,8 @@ class Tangents(_Function):
     @staticmethod
     def forward(options: Options, *arguments: Any) -> Results:
         """Compute `OutputTangents` from a `Direction`, the log-sum-exp, and `Inputs`."""
-        direction, lse, x = _split(options, arguments)
+        direction, lse, x = _grouped(arguments, Direction, Array, Inputs)
+        _check_unchanged(options, x)
         return output_tangents((x.q, x.k, x.v, lse), direction, *options.of_pass(x))
 
     @staticmethod
@@ -240,13 +266,13 @@ class Tangents(_Function):
         """Return the gradients of all arguments. That through `lse` is part of those of the inputs."""
         if _are_zero(dout, dlse):
             return (None,) * len(ctx.needs_input_grad)
-        kept, asked = _kept(ctx), Direction(*ctx.needs_input_grad[1 : 1 + _N_DOTS])
-        of_direction: Results = (None,) * _N_DOTS
+        known, direction, lse, x = _grouped(_kept(ctx), OutputTangents, Direction, Array, Inputs)
+        (asked,) = _grouped(ctx.needs_input_grad[1:], Direction)
+        of_direction: Results = (None,) * len(asked)
         if any(asked):
-            out, lse_and_inputs = OutputTangents(*kept[:4]).out, kept[-1 - _N_INPUTS :]
-            found = Gradients.of(ctx.options, asked.sink_logits, asked.bias, dout, dlse, out, *lse_and_inputs)
-            of_direction = tuple(x if is_asked else None for x, is_asked in zip(found, asked, strict=True))
-        return None, *of_direction, None, *_of_inputs(ctx, dout, dlse, *kept)
+            found = Gradients.of(ctx.options.asking(asked), dout, dlse, known.out, lse, *x)
+            of_direction = tuple(y if is_asked else None for y, is_asked in zip(found, asked, strict=True))
+        return None, *of_direction, None, *_of_inputs(ctx, dout, dlse, *known, *direction, lse, *x)
 
     @staticmethod
     def jvp(ctx: Any, *dots: Array | None) -> Never:
@@ -259,13 +285,13 @@ class Curvature(_Function):
     """The product of a Hessian with a direction, which raises an error if it is differentiated itself."""
 
     @staticmethod
-    def forward(options: Options, asks_sinks: bool, asks_bias: bool, *arguments: Any) -> Results:
-        """Compute it from `dout`, `dlse`, and the results and arguments of `Tangents`."""
-        dout, dlse, out_dot, lse_dot, out, total, *others = arguments
-        (direction, lse, x), known = _split(options, others), OutputTangents(out_dot, lse_dot, out, total)
+    def forward(options: Options, *arguments: Any) -> Results:
+        """Compute it from `Cotangents`, and the results and arguments of `Tangents`."""
+        d, known, direction, lse, x = _grouped(arguments, Cotangents, OutputTangents, Direction, Array, Inputs)
+        _check_unchanged(options, x)
         return gradient_tangents(
-            (x.q, x.k, x.v, lse), direction, known, dout, dlse, *options.of_pass(x), asks_sinks=asks_sinks,
-            asks_bias=asks_bias,
+            (x.q, x.k, x.v, lse), direction, known, d.dout, d.dlse, *options.of_pass(x),
+            asks_sinks=options.asks_sinks, asks_bias=options.asks_bias,
         )  # fmt: skip
 
     @staticmethod
@@ -314,37 +340,30 @@ def _refuse_batched(*derivatives: Array | None) -> None:
         raise BackendError.of("dout", rule, got, "leave that out, or use `torch.func.jacrev` or `torch.vmap`")
 
 
-def _tangents(options: Options, direction: Sequence[Array | None], *kept: Any) -> OutputTangents:
+def _tangents(options: Options, direction: Sequence[Array | None], lse: Array, x: Inputs) -> OutputTangents:
     """Apply `Tangents`, if there is no `score_mod`."""
     if options.keywords["score_mod"] is not None:
         rule, got = "be differentiated once, in reverse mode", "a tangent, or a derivative of a gradient"
         raise OptionError.of("score_mod", rule, got, "express it by `softcap` and `bias`, or use PyTorch's attention")
     _refuse_batched(*direction)
-    return OutputTangents(*Tangents.of(options, *direction, *kept))
+    return OutputTangents(*Tangents.of(options, *direction, lse, *x))
 
 
 def _of_inputs(ctx: Any, *arguments: Any) -> Results:
     """Return the gradients of the `Inputs` that a function has as its last arguments, by `Curvature`."""
-    asked = Inputs(*ctx.needs_input_grad[-_N_INPUTS:])
+    asked = Inputs(*ctx.needs_input_grad[-len(Inputs._fields) :])
     if not any(asked):
-        return (None,) * _N_INPUTS
-    return *Curvature.of(ctx.options, asked.sink_logits, asked.bias, *arguments), None, None
+        return (None,) * len(asked)
+    return *Curvature.of(ctx.options.asking(asked), *arguments), None, None
 
 
-def _split(options: Options, arguments: Sequence[Any]) -> tuple[Direction, Array, Inputs]:
-    """Return the arguments of `Tangents`: direction, log-sum-exp and inputs."""
-    return Direction(*arguments[:_N_DOTS]), arguments[_N_DOTS], _unchanged(options, arguments[_N_DOTS + 1 :])
-
-
-def _unchanged(options: Options, inputs: Sequence[Any]) -> Inputs:
-    """Return `Inputs`. Raise an error if the caller's functions no longer do what they did in the forward pass."""
-    x = Inputs(*inputs)
+def _check_unchanged(options: Options, x: Inputs) -> None:
+    """Raise an error if the caller's functions no longer do what they did in the forward pass."""
     if options.uses is not None and options.uses.have_changed():
         _refuse_changed("score_mod")
     for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
         if answer != options.answers[name]:
             _refuse_changed(name)
-    return x
 
 
 def _refuse_changed(name: str) -> Never:
