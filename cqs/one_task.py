@@ -16,7 +16,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule import Group, HeadBlock, Task
 from cqs.scores import Scores
 
-__all__ = ["for_one_task", "refuse_other_tasks"]
+__all__ = ["for_one_task", "refuse_other_tasks", "scores_of_task"]
 
 _BYTES_OF_A_PART = 4096  # that are sent in less time than it takes to cut a part out of an array
 
@@ -37,12 +37,17 @@ W = TypeVar("W", bound=_Worker)
 
 def for_one_task(worker: W, task: Task, **inputs: Any) -> W:
     """Return a copy of a worker whose field `only` is the task, and which has other `inputs`, by field names."""
-    problem, scores = worker.problem, worker.scores
+    problem = worker.problem
     if any(map(_is_of_pairs, problem.mask.arrays)):
         problem = _changed(problem, mask=_of_mask(problem.mask, task))
-    if scores is not None and _is_of_pairs(scores.bias):
-        scores = replace(scores, bias=_of_array(scores.bias, task, task.heads))
-    return _changed(worker, problem=problem, scores=scores, only=task, **inputs)
+    return _changed(worker, problem=problem, scores=scores_of_task(worker.scores, task), only=task, **inputs)
+
+
+def scores_of_task(scores: Scores | None, task: Task) -> Scores | None:
+    """Return changes of scores that have only the task's share of a bias."""
+    if scores is None or not _is_of_pairs(scores.bias):
+        return scores
+    return replace(scores, bias=_of_array(scores.bias, task, task.heads))
 
 
 def refuse_other_tasks(only: Task | None, task: Task) -> None:

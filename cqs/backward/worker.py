@@ -1,16 +1,16 @@
 """The worker of the backward pass: it computes the contribution of a task's pairs to the gradients."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
 from typing import Self
 
-from cqs.backend.arrays import concat_rows, dtype_of, namespace_of, plain_arithmetic
+from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.heads import Differentiate
 from cqs.backward.kernel import QueryRows
 from cqs.backward.per_head import differentiate_per_head
 from cqs.backward.source import GradientSource
+from cqs.backward.task_sums import TaskSums
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernel_events import kernel_events
@@ -111,49 +111,33 @@ class GradientWorker:
         refuse_other_tasks(self.only, task)
         with task_events(task.index, self.emit, self.records) as (emit, events), plain_arithmetic():
             keys = {group: self.source.keys(group, task.heads) for group in task.key_groups}
-            sums = {group: KeyChunk(*(self._zeros(x.shape, x) for x in chunk)) for group, chunk in keys.items()}
-            queries: list[Array] = []
-            of_bias: list[Array] = []
+            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype)
             scores = None if self.scores is None else self.scores.of_task()
             for bundle in task.bundles:
-                bundle_keys, bundle_sums = ([by_group[group] for group in bundle.keys] for by_group in (keys, sums))
-                if self.bias is not None and not (self.bias.is_relative and of_bias):
-                    of_bias.append(self._zeros(self.bias.part(bundle, task.heads), bundle_keys[0].k))
-                bias_sums = of_bias[-1] if of_bias else None
-                region = Region.of(bundle, self.problem.mask, scores)
-                queries += self._bundle(task, bundle, region, bundle_keys, bundle_sums, bias_sums, threads, emit)
-        of_keys = tuple(sums[group] for group in task.key_groups)
+                self._add(task, bundle, [keys[group] for group in bundle.keys], scores, sums, threads, emit)
         captured = () if scores is None or scores.captured is None else tuple(scores.captured.total())
-        return GradientResult(task, tuple(queries), of_keys, tuple(events), tuple(of_bias), captured)
+        return GradientResult(
+            task, tuple(sums.queries), tuple(sums.keys.values()), tuple(events), tuple(sums.bias), captured
+        )
 
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
         return for_one_task(self, task, source=self.source.for_task(task))
 
-    def _bundle(
-        self,
-        task: Task,
-        bundle: Bundle,
-        region: Region,
-        chunks: list[KeyChunk],
-        sums: list[KeyChunk],
-        bias_sums: Array | None,
-        threads: int,
+    def _add(
+        self, task: Task, bundle: Bundle, chunks: list[KeyChunk], scores: Scores | None, sums: TaskSums, threads: int,
         emit: Emit,
-    ) -> Iterator[Array]:
-        """Add the gradients of a bundle's keys and values to `sums`; yield those of the queries of each strip."""
+    ) -> None:  # fmt: skip
+        """Add the contribution of a bundle to the sums of its task."""
+        of_keys, of_bias = [sums.keys[group] for group in bundle.keys], sums.next_of_bias(bundle, chunks[0].k)
+        region = Region.of(bundle, self.problem.mask, scores)
         rows = _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips])
         with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
             dq = differentiate_per_head(
-                self.differentiate, rows, chunks, sums, scale=self.problem.scale, region=region, threads=threads,
-                block_bytes=self.grain.block_bytes, heads=task.heads, bias_sums=bias_sums,
+                self.differentiate, rows, chunks, of_keys, scale=self.problem.scale, region=region, threads=threads,
+                block_bytes=self.grain.block_bytes, heads=task.heads, bias_sums=of_bias,
             )  # fmt: skip
-        ends = list(accumulate((len(strip.query) for strip in bundle.strips), initial=0))
-        return (dq[..., start:stop, :] for start, stop in pairwise(ends))
-
-    def _zeros(self, shape: tuple[int, ...], like: Array) -> Array:
-        xp = namespace_of(like=like)
-        return xp.zeros(shape, dtype=dtype_of(xp, self.problem.accumulator_dtype), device=like.device)
+        sums.add_queries(bundle, dq)
 
 
 def _joined(parts: Sequence[QueryRows]) -> QueryRows:

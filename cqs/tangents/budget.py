@@ -8,13 +8,13 @@ from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
 from cqs.second_pass.budget import SLOWDOWNS
+from cqs.tangents.passes import OF_OUTPUT, Pass
 from cqs.units import format_bytes
 
 __all__ = ["TangentCandidate"]
 
 _BLOCKS, _CHANGES = 6, 10  # blocks of scores that a thread holds, and how many more if scores are changed
 _MASK_BLOCKS = 6  # boolean blocks, one byte per pair, that say what is hidden
-_LIKE_OUTPUT = (3, 1)  # arrays like the output, for its tangents and for those of gradients
 _OF_A_ROW = 10  # numbers for each query beside those of its output, such as delta and the share of a sink
 
 
@@ -24,20 +24,19 @@ class TangentCandidate(GradientCandidate):
 
     Parameters
     ----------
-    is_of_gradients : bool
-        Whether they are those of the gradients, and not of the output.
+    kind : Pass
+        Which tangents.
     """
 
-    is_of_gradients: bool = False
+    kind: Pass = OF_OUTPUT
 
     def projected_bytes(self) -> int:
         """Return an upper bound of the peak memory: the tangents, tasks in flight, and results that wait."""
         p, sizes = self.problem, self.sizes
         call, a = CallShape.of(p, self.grain, sizes), DTYPES[p.accumulator_dtype].itemsize
-        width = p.width if self.is_of_gradients else 2 * p.value_width + 2
         result, beside = self._bias_numbers(call, sizes)
-        result += sizes.query_rows * call.n_heads * width
-        if self.is_of_gradients:
+        result += sizes.query_rows * call.n_heads * self.kind.width(p)
+        if self.kind.is_of_gradients:
             result += sizes.key_tokens * call.batch * call.kv_heads * (p.width + p.value_width)
         return self.whole_bytes + self._bytes_of_run(sizes, result * a, 0, self._scratch_bytes(call) + beside * a)
 
@@ -46,12 +45,12 @@ class TangentCandidate(GradientCandidate):
         """Bytes of the tangents, of their rounded copies, and of what is computed for all queries at once."""
         p = self.problem
         a, n_rows = DTYPES[p.accumulator_dtype].itemsize, prod(p.lse_shape)
-        n_bytes = n_rows * a * (_LIKE_OUTPUT[self.is_of_gradients] * p.value_width + _OF_A_ROW)
-        return n_bytes + self._sums_bytes(of_inputs=self.is_of_gradients)
+        n_bytes = n_rows * a * (self.kind.n_outputs * p.value_width + _OF_A_ROW)
+        return n_bytes + self._sums_bytes(of_inputs=self.kind.is_of_gradients)
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
-        flops *= (5 if self.is_of_gradients else 3) * SLOWDOWNS[self.grain.block_bytes]  # ten products, or six
+        flops *= self.kind.n_products / 2 * SLOWDOWNS[self.grain.block_bytes]
         return self._seconds_of_run(flops, self._moved_bytes)
 
     @property
@@ -62,8 +61,7 @@ class TangentCandidate(GradientCandidate):
     @property
     def remedy(self) -> str:
         """What to do if this candidate needs the least memory, and still too much."""
-        what = "second derivatives" if self.is_of_gradients else "tangents"
-        return f"raise it: the {what} themselves take {format_bytes(self.whole_bytes)}"
+        return f"raise it: the {self.kind.results} themselves take {format_bytes(self.whole_bytes)}"
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores, their rows and keys, and the rows of one head."""

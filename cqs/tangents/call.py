@@ -19,6 +19,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, with_numbers
 from cqs.sources import ArrayInput, ArraySource
 from cqs.tangents.budget import TangentCandidate
+from cqs.tangents.passes import OF_GRADIENTS, OF_OUTPUT, Pass
 from cqs.tangents.worker import TangentWorker
 from cqs.types import Array
 
@@ -88,7 +89,7 @@ def output_tangents(x: Point, dot: Direction) -> OutputTangents:
     BudgetError
         If `x.memory` is too small.
     """
-    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(x, dot, is_of_gradients=False)
+    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(OF_OUTPUT, x, dot)
     zeros, E = partial(xp.zeros, dtype=x.lse.dtype, device=x.lse.device), plan.problem.value_width
     out_dot, out = (zeros(plan.problem.out_shape) for _ in range(2))
     lse_dot, total = (zeros(plan.problem.lse_shape) for _ in range(2))
@@ -143,7 +144,7 @@ def gradient_tangents(
     BudgetError
         If `x.memory` is too small.
     """
-    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(x, dot, is_of_gradients=True, asks_bias=asks_bias)
+    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(OF_GRADIENTS, x, dot, asks_bias=asks_bias)
     of_sinks = None
     with plain_arithmetic():
         delta, delta_dot = (_deltas(dout, y) for y in (known.out, known.out_dot))
@@ -153,9 +154,10 @@ def gradient_tangents(
             rate = _of_heads(dot.sink_logits, x.lse) - known.lse_dot  # at which the weight of a sink grows
             moved, nothing = (rate * delta + delta_dot) / known.total, known.out[..., :0]
             of_sinks = sink_logits_backward(nothing, nothing, x.lse, x.sink_logits, -moved)
-    more = map(ArrayInput, (dout, *(y[..., None] for y in (known.total, known.lse_dot, delta, delta_dot))))
+    numbers = {"total": known.total, "lse_dot": known.lse_dot, "delta": delta, "delta_dot": delta_dot}
+    more = {"dout": ArrayInput(dout)} | {name: ArrayInput(y[..., None]) for name, y in numbers.items()}
     adder = GradientAdder(plan, x.q, x.bias if asks_bias else None)
-    run(plan, replace(worker, of_rows=(*worker.of_rows, *more)), adder.add)
+    run(plan, replace(worker, of_rows={**worker.of_rows, **more}), adder.add)
     dq, dk, dv, *of_bias = adder.result()
     return Direction(dq, dk, dv, of_sinks, of_bias[0] if of_bias else None)
 
@@ -172,7 +174,7 @@ def _of_heads(numbers: Array | None, lse: Array) -> Array | float:
 
 
 def _prepared(
-    x: Point, dot: Direction, *, is_of_gradients: bool, asks_bias: bool = False
+    kind: Pass, x: Point, dot: Direction, *, asks_bias: bool = False
 ) -> tuple[Plan, TangentWorker, Callable[..., None]]:
     """Return the plan of a pass, a worker that has what both passes read, and the function that runs its tasks."""
     xp, source, engine = namespace_of(q=x.q), ArraySource(x.q, x.k, x.v), as_engine(x.engine, x.q)
@@ -182,12 +184,12 @@ def _prepared(
     shape = BiasShape.of(x.bias, problem) if asks_bias else None
     setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(engine, x.q))
     scheduler = Scheduler(x.workers, x.strategy, x.memory, setting)
-    make = partial(TangentCandidate, is_of_gradients=is_of_gradients)
+    make = partial(TangentCandidate, kind=kind)
     plan = plan_gradients(make, problem, scheduler, {"q": source.q, "k": source.k, "v": source.v}, shape)
     zero = xp.zeros((), dtype=x.q.dtype, device=x.q.device)
     dots = (xp.broadcast_to(zero, y.shape) if d is None else d for y, d in zip((x.q, x.k, x.v), dot[:3], strict=True))
     worker = TangentWorker(
-        problem, source, ArraySource(*dots), (ArrayInput(x.lse[..., None]),), scores,
+        kind, problem, source, ArraySource(*dots), {"lse": ArrayInput(x.lse[..., None])}, scores,
         Scores.of(problem, x.q, bias=bias_dot), plan.grain, shape,
     )  # fmt: skip
     return plan, worker, engine.run
