@@ -104,17 +104,10 @@ def prepare_call(
     `tasks` are those of `cqs.work`. `is_run` says whether the call will compute, and not only be planned. In that case
     its job begins: the directory is created, or the inputs are compared with those of the call that began the job.
     """
-    check_inputs(has_numbers=is_run, q=q, k=k, v=v)
-    true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
-    check_places(q=q, k=k, v=v, out=out)
-    check_names(backend=backend, kernel=kernel, strategy=strategy)
+    _check_arguments(q, k, v, out, return_lse, is_run, backend=backend, kernel=kernel, strategy=strategy)
     q, k, v, numbers, sink_logits, scale, softcap = without_gradients(
         q=q, k=k, v=v, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap
     )
-    refuse_gradients(out=out)
-    if is_of_jax(out):
-        rule, remedy = "be writable", "leave it out, and take what is returned"
-        raise OptionError.of("out", rule, "a JAX array, which cannot be changed", remedy)
     default_engine = as_engine(None, q)
     by_numpy = backend != "cupy" and devices is None and kernel in ("auto", "numba", "numpy")
     of_tensors = by_numpy and is_tensor(q)  # as the caller's functions of scores then expect
@@ -151,18 +144,38 @@ def prepare_call(
             return planned(place, lambda x: plan_by(Scheduler(workers, strategy, x.memory, x.setting), problem))
 
         open_job = None if job is None else Job.of(job, problem, scores, source, is_run=is_run)
-        place, plan = decide(open_job)
-        chosen = chosen_tasks(tasks, len(plan))
-        if open_job is not None:
-            _check_keeping(open_job, place.engine, out)
-        if is_run and place.memory is None and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
-            check_memory(problem, lambda: plan.projected_bytes)
-        if open_job is not None and is_run:
-            open_job = replace(open_job, source=place.source).begin(plan)
-            place, plan = decide(open_job)  # the plan may differ if another run has just begun the job
-            chosen = chosen_tasks(tasks, len(plan))
+        place, plan, open_job, chosen = _begun(decide, open_job, tasks, out, like, is_run)
         runner = place.engine if open_job is None else ResumingEngine(place.engine, open_job)
         yield Call(plan, place.source, place.target, runner, scores, logits, hand_out, open_job, chosen)
+
+
+def _check_arguments(q: Any, k: Any, v: Any, out: Any, return_lse: bool, is_run: bool, **names: Any) -> None:
+    """Check what can be checked before any array is converted or opened."""
+    check_inputs(has_numbers=is_run, q=q, k=k, v=v)
+    true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
+    check_places(q=q, k=k, v=v, out=out)
+    check_names(**names)
+    refuse_gradients(out=out)
+    if is_of_jax(out):
+        rule, remedy = "be writable", "leave it out, and take what is returned"
+        raise OptionError.of("out", rule, "a JAX array, which cannot be changed", remedy)
+
+
+def _begun(
+    decide: Callable[[Job | None], tuple[Place, Plan]], job: Job | None, tasks: Any, out: Any, like: Array, is_run: bool
+) -> tuple[Place, Plan, Job | None, Sequence[int]]:
+    """Decide on place, plan and tasks. A job that is run begins only when nothing is left to refuse."""
+    place, plan = decide(job)
+    chosen = chosen_tasks(tasks, len(plan))
+    if job is not None:
+        _check_keeping(job, place.engine, out)
+    if is_run and place.memory is None and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
+        check_memory(plan.problem, lambda: plan.projected_bytes)
+    if job is None or not is_run:
+        return place, plan, job, chosen
+    job = replace(job, source=place.source).begin(plan)
+    place, plan = decide(job)  # the plan may differ if another run has just begun the job
+    return place, plan, job, chosen_tasks(tasks, len(plan))
 
 
 def check_memory(p: AttentionProblem, projected: Callable[[], int]) -> None:

@@ -124,19 +124,7 @@ def attention(
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
     """
     refuse_unknown(attention, unknown, "cqs.autograd.")
-    for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
-        if not is_tensor(x):
-            remedy = "for other libraries there is `cqs.attention_backward`"
-            raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
-    check_inputs(has_numbers=False, q=q, k=k, v=v)
-    for name, x in (("scale", scale), ("softcap", softcap)):
-        if may_have_derivative(x):
-            got = "a tensor that requires one, or is transformed"
-            remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
-            raise OptionError.of(name, "be a number, which has no gradient", got, remedy)
-    if score_mod is not None and is_transformed_by_torch():
-        rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
-        raise BackendError.of("score_mod", rule, "a function", remedy)
+    _check_differentiable(q, k, v, sink_logits, scale, softcap, score_mod)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     from cqs.autograd.captured import prepared  # these need PyTorch
     from cqs.autograd.dropout import with_dropout
@@ -163,6 +151,23 @@ def attention(
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, softcap: Any, score_mod: Any) -> None:
+    """Refuse arrays that are not tensors, and options whose derivatives would be lost."""
+    for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
+        if not is_tensor(x):
+            remedy = "for other libraries there is `cqs.attention_backward`"
+            raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
+    check_inputs(has_numbers=False, q=q, k=k, v=v)
+    for name, x in (("scale", scale), ("softcap", softcap)):
+        if may_have_derivative(x):
+            got = "a tensor that requires one, or is transformed"
+            remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
+            raise OptionError.of(name, "be a number, which has no gradient", got, remedy)
+    if score_mod is not None and is_transformed_by_torch():
+        rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
+        raise BackendError.of("score_mod", rule, "a function", remedy)
 
 
 def _may_be_differentiated(*arguments: Any) -> bool:
