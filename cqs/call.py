@@ -33,7 +33,7 @@ from cqs.units import format_bytes, parse_bytes
 
 __all__ = ["Call", "abandoned_on_error", "check_memory", "prepare_call"]
 
-_LARGE = 1 << 30  # bytes of q, k and v; less does not need more memory than machines have
+_LARGE = 1 << 30  # bytes of q, k and v; with less, and less than an eighth of the memory, a call fits
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -169,8 +169,8 @@ def _begun(
     chosen = chosen_tasks(tasks, len(plan))
     if job is not None:
         _check_keeping(job, place.engine, out)
-    if is_run and place.memory is None and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
-        check_memory(plan.problem, lambda: plan.projected_bytes)
+    if is_run and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
+        check_memory(plan.problem, place.memory, lambda: plan.projected_bytes)
     if job is None or not is_run:
         return place, plan, job, chosen
     job = replace(job, source=place.source).begin(plan)
@@ -178,14 +178,16 @@ def _begun(
     return place, plan, job, chosen_tasks(tasks, len(plan))
 
 
-def check_memory(p: AttentionProblem, projected: Callable[[], int]) -> None:
-    """Refuse a call without a limit that would need more memory than there is. The system might end the process."""
+def check_memory(p: AttentionProblem, budget: int | None, projected: Callable[[], int]) -> None:
+    """Refuse a call that would need more memory than there is. The system might end the process."""
     total = total_memory()
-    if total is None or p.input_bytes(p.n_queries, p.n_keys) < _LARGE or projected() <= total:
+    if total is None or (budget is not None and budget <= total):
         return
-    rule = f"be given, since this call needs up to {format_bytes(projected())}"
-    remedy = f"this machine has {format_bytes(total)}: write `memory='{format_bytes(total // 2)}'`, say"
-    raise BudgetError.of("memory", rule, "None", remedy)
+    if p.input_bytes(p.n_queries, p.n_keys) < min(_LARGE, total // 8) or projected() <= total:
+        return
+    rule = f"be {'given' if budget is None else 'smaller'}, since this call needs up to {format_bytes(projected())}"
+    remedy = f"this machine or container has {format_bytes(total)}: write `memory='{format_bytes(total // 2)}'`, say"
+    raise BudgetError.of("memory", rule, "None" if budget is None else format_bytes(budget), remedy)
 
 
 def _refuse_overlaps(

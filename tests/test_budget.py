@@ -292,6 +292,19 @@ def test_a_call_without_a_budget_that_needs_more_than_the_machine_has_is_refused
     assert not any(tmp_path.iterdir())
 
 
+def test_a_budget_above_the_memory_of_a_container_is_refused_if_the_call_would_use_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    np.save(path := tmp_path / "x.npy", x := np.ones((1, 100_000, 64), np.float32))
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 20 << 20)
+    refusal = pytest.raises(BudgetError, match=r"`memory` must be smaller, .* got 1.0 GiB; .* `memory='10.0 MiB'`")
+    with refusal:
+        cqs.attention(path, path, path, memory="1 GiB", out=tmp_path / "out.npy")
+    with refusal:
+        cqs.attention_backward(x[:, :1], x[:, :1], path, path, x[:, :1], x[:, :1, 0], memory="1 GiB")
+    assert cqs.attention(x[:, :1], x, x, memory="1 GiB").mean() == pytest.approx(1)
+
+
 def test_all_workers_of_an_executor_have_tasks_however_large_the_budget(tmp_path: Path) -> None:
     path = tmp_path / "x.npy"
     np.save(path, np.zeros((4, 20_000, 64), np.float32))

@@ -156,7 +156,8 @@ def fastest_within(
     OptionError
         If the strategy does not fit the problem or the budget.
     BudgetError
-        If no candidate fits. The message gives the smallest budget that works.
+        If no candidate fits. The message gives the smallest budget that works. Also if the best one reads more from
+        disk than the machine holds.
     """
     memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
 
@@ -180,7 +181,10 @@ def fastest_within(
     fitting = [candidate for way in ways for candidate in worth_a_try(family(*way))]
     if fitting:
         flops = problem.most_flops
-        return min(fitting, key=lambda candidate: candidate.seconds(flops))
+        best = min(fitting, key=lambda candidate: candidate.seconds(flops))
+        if is_staged and not best.setting.executor_workers:
+            check_memory(problem, memory, best.projected_bytes)
+        return best
     least_bytes, least = min(((c.projected_bytes(), c) for way in ways for c in family(*way)), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy)
@@ -194,7 +198,7 @@ def plan_without_budget(
     plan = cached_plan(replace(scheduler, setting=replace(scheduler.setting, call_parts=parts)), problem)
     if not plan.setting.executor_workers and (inputs["q"].is_staged or inputs["k"].is_staged):
         usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
-        check_memory(problem, usual.projected_bytes)
+        check_memory(problem, None, usual.projected_bytes)
     return plan
 
 
