@@ -163,6 +163,7 @@ class OfTensors:
                 "use CuPy's functions, as `cupy.tanh`",
             )
             raise OptionError.of("score_mod", rule, "one that needs tensors", remedy)
+        torch.get_num_threads()  # applies `set_num_threads` to a new thread, whose products would else have other bits
         with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
             new: Array = self.calling.answer(self.function, (scores, *indices))
         return new if is_tensor(scores) else np.asarray(as_tensor(new).to(as_tensor(scores).dtype))
