@@ -17,6 +17,7 @@ _SHIFT = 129 if IS_DOUBLE else 65  # 2^(n + _SHIFT) is a normal number for all n
 _ROUNDER = as_real(1.5 * 2.0**_DIGITS + _SHIFT + LIMITS.maxexp - 1)
 _LEAST_2 = as_real(LIMITS.minexp - _SHIFT)  # for these exponents and below, powers are 0
 _LEAST_E = as_real(-746 if IS_DOUBLE else -104)
+_TO_NEAREST, _AS_SET = ir.IntType(32)(0), ir.IntType(32)(4)  # AVX-512 rounds to the nearest, or as the thread is set to
 _LOG2_E = as_real(1.4426950408889634)
 # ln 2 in two parts; multiples of the first are exact
 _LN2_HIGH = as_real(0.6931471803691238 if IS_DOUBLE else 0.693145751953125)
@@ -66,7 +67,7 @@ _power, _lifted_power, _scaled_power = (_polynomial(*_POWER, 2.0**n) for n in (-
 
 def _avx512(builder, name, *operands):
     """Generate an instruction of AVX-512 for all lanes, with the usual rounding."""
-    operands = *operands, ir.Constant(VECTOR, ir.Undefined), ir.IntType(LANES)(2**LANES - 1), ir.IntType(32)(4)
+    operands = *operands, ir.Constant(VECTOR, ir.Undefined), ir.IntType(LANES)(2**LANES - 1), _AS_SET
     kind, suffix = ir.FunctionType(VECTOR, [x.type for x in operands]), "pd" if IS_DOUBLE else "ps"
     function = cgutils.get_or_insert_function(builder.module, kind, f"llvm.x86.avx512.mask.{name}.{suffix}.512")
     return builder.call(function, operands)
@@ -75,7 +76,7 @@ def _avx512(builder, name, *operands):
 @intrinsic
 def _fraction(typing, x):
     """Return x minus the nearest integer; 0 if x is infinite."""
-    return VECTOR_TYPE(VECTOR_TYPE), lambda _, builder, __, args: _avx512(builder, "reduce", *args, ir.IntType(32)(0))
+    return VECTOR_TYPE(VECTOR_TYPE), lambda _, builder, __, args: _avx512(builder, "reduce", *args, _TO_NEAREST)
 
 
 @intrinsic
