@@ -33,7 +33,7 @@ from cqs.units import format_bytes, parse_bytes
 
 __all__ = ["Call", "abandoned_on_error", "check_memory", "prepare_call"]
 
-_LARGE = 1 << 30  # bytes of q, k and v; with less, and less than an eighth of the memory, a call fits
+_LARGE = 1 << 30  # bytes of q, k and v; calls with less, and less than an eighth of the memory, are not checked
 
 
 @dataclass(frozen=True, slots=True, eq=False)
