@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.kernels import gemm_products
 from cqs.masks import Causal, Documents, KeyLengths, Predicate, SlidingWindow
 from cqs.scores import ALiBi
 
@@ -62,3 +63,11 @@ def test_strides_of_gigabytes_change_no_bit(strides: tuple[int, int, int]) -> No
         out, lse = cqs.attention(x, x, x, return_lse=True)
         results.append(np.stack([out, *cqs.attention_backward(x, x, x, x, out, lse)]))
     np.testing.assert_array_equal(*results)
+
+
+@pytest.mark.parametrize(("stride", "n_rows"), [((1 << 31) - 1, 2), (1 << 31, 1)])
+def test_single_queries_of_far_heads_are_rows_only_if_cublas_can_step_between_them(stride: int, n_rows: int) -> None:
+    q = untouched(2, 1, stride)[..., :8]  # two heads that share their keys, with one query each
+    left, _, product = gemm_products._folded(np, q, np.zeros((8, 5), np.float32), np.zeros((2, 1, 5), np.float32))
+    assert left.shape[-2] == product.shape[-2] == n_rows
+    assert gemm_products.is_ready(left)

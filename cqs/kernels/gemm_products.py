@@ -119,9 +119,9 @@ def _folded(cupy: Any, x: Array, y: Array, z: Array) -> tuple[Array, Array, Arra
 
 
 def _follow(matrices: Array) -> bool:
-    """Whether each of the matrices `(..., R, M, K)` starts where the previous one ends."""
-    step = matrices.strides[-3]
-    return bool(step == matrices.shape[-2] * matrices.strides[-2] and step >= matrices.shape[-1] * matrices.itemsize)
+    """Whether the rows of the matrices `(..., R, M, K)` are those of one matrix that cuBLAS can read."""
+    (step, pitch), (M, K) = matrices.strides[-3:-1], matrices.shape[-2:]
+    return bool(step == M * pitch and K <= pitch // matrices.itemsize <= _LARGEST_PITCH)
 
 
 def _pitch(matrices: Array) -> int:
