@@ -24,6 +24,7 @@ __all__ = [
     "Workspace",
     "advance",
     "compute_threads",
+    "delayed_interrupts",
     "own_threads",
     "raise_if_stopped",
     "stopped_by",
@@ -136,7 +137,7 @@ class Threads:
         helpers: list[_Helper] = []
         try:
             if n_helpers > 0:
-                with _delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
+                with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
                     for _ in range(n_helpers):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
                         helpers.append(_Helper(lambda: self._help(queue, work)))
@@ -196,13 +197,23 @@ class Threads:
 
 
 @contextmanager
-def _delayed_interrupts() -> Iterator[None]:
-    """Let Ctrl-C take effect after the block. In the middle of starting a thread, it can leave that thread locked."""
+def delayed_interrupts() -> Iterator[None]:
+    """Let Ctrl-C take effect after the block, and a second one at once.
+
+    In the middle of starting a thread, for example, it can leave that thread locked.
+    """
     received: list[tuple[int, Any]] = []
-    handler = signal.getsignal(signal.SIGINT)
+    handler: Any = signal.getsignal(signal.SIGINT)
+
+    def receive(number: int, frame: Any) -> None:
+        received.append((number, frame))
+        if len(received) > 1:
+            received.clear()
+            handler(number, frame)
+
     try:
         if callable(handler):
-            signal.signal(signal.SIGINT, lambda *signal_and_frame: received.append(signal_and_frame))
+            signal.signal(signal.SIGINT, receive)
     except ValueError:  # in other threads than the main one, which Ctrl-C does not reach
         handler = None
     if not callable(handler):

@@ -31,6 +31,7 @@ __all__ = [
     "refuse_url",
     "release",
     "rename",
+    "replaced_error",
     "try_hold",
     "unfinished_of",
     "write_at",
@@ -74,6 +75,13 @@ class Stamp(NamedTuple):
 def changed_error(path: str, change: str) -> SourceError:
     """Return the error for an input that has changed in this way."""
     return SourceError(f"{path} changed while it was read: {change}; run again when it is complete")
+
+
+def replaced_error(target: Path) -> OutputError:
+    """Return the error for an output whose unfinished file or directory is no longer the one that the run created."""
+    reason = f"{unfinished_of(target)} was removed or replaced, perhaps by another run"
+    remedy = "let only one run write it, as this file system may have no locks that prevent a second"
+    return OutputError(f"{target} cannot be written: {reason}; {remedy}")
 
 
 def is_full(error: OSError) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 from cqs.errors import SourceError
 
-__all__ = ["mark", "refuse_unfinished", "run_of"]
+__all__ = ["NAME", "mark", "refuse_unfinished", "run_of"]
 
 NAME = "cqs"
 
@@ -22,9 +22,9 @@ def mark(attributes: object, is_complete: bool, as_text: bool, **more: str) -> N
         attributes[NAME] = json.dumps(value) if as_text else value
 
 
-def run_of(array: Any) -> str | None:
-    """Return the ID of the run that has marked a Zarr array as incomplete, if there is one."""
-    value = array.attrs.get(NAME)
+def run_of(attributes: Mapping[str, Any]) -> str | None:
+    """Return the ID of the run that has marked a Zarr array with these attributes as incomplete, if there is one."""
+    value = attributes.get(NAME)
     return value.get("run") if isinstance(value, Mapping) else None
 
 

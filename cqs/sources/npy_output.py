@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OutputError
-from cqs.sources.files import discard, hold, is_full, keep, reason_of, unfinished_of, write_at
+from cqs.sources.files import discard, hold, is_full, keep, reason_of, replaced_error, unfinished_of, write_at
 from cqs.sources.npy import runs
 from cqs.sources.output import byte_parts
 from cqs.sources.pieces import bounds_of
@@ -105,9 +105,7 @@ class NpyOutput:
             remark = f"; the complete output is {unfinished_of(self.path)}, and may be renamed" if is_complete else ""
             raise OutputError(f"{self.path} cannot be written: {reason_of(error)}{remark}") from None
         if not is_kept:
-            remedy = "let only one run write it, as this file system may have no locks that prevent a second"
-            reason = f"{unfinished_of(self.path)} was removed or replaced, perhaps by another run"
-            raise OutputError(f"{self.path} cannot be written: {reason}; {remedy}")
+            raise replaced_error(self.path)
         if 0 in self.shape:
             return np.empty(self.shape, self.dtype)
         finished: npt.NDArray[Any] = np.load(self.path, mmap_mode="r")

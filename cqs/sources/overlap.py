@@ -12,10 +12,11 @@ from numpy.lib.array_utils import byte_bounds
 from cqs.backend.arrays import may_overlap, viewed_by
 from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
+from cqs.sources.dask_graphs import sources_of
 from cqs.sources.hdf5 import dataset_of, file_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.source import Input
-from cqs.sources.zarr_stores import directory_of, is_zarr
+from cqs.sources.zarr_stores import directory_behind, is_zarr
 
 __all__ = ["is_in", "refuse_shared", "shared_error", "zarr_arrays_of"]
 
@@ -42,7 +43,7 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
         array = dataset_of(getattr(x, "array", x))
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
-        arrays = [x for source in (array, *_sources_of(array)) for x in _with_viewed(source, out)]
+        arrays = [x for source in (array, *sources_of(array)) for x in _with_viewed(source, out)]
         input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
         if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
             raise shared_error(out_name, name, str(places[0] if places else out))
@@ -57,14 +58,7 @@ def shared_error(out_name: str, name: str, where: str) -> OptionError:
 def zarr_arrays_of(x: Input) -> list[Any]:
     """Return the Zarr arrays that an input is read from."""
     array = getattr(x, "array", x)
-    return list(filter(is_zarr, (array, *_sources_of(array))))
-
-
-def _sources_of(array: Any) -> list[Any]:
-    """Return the arrays that a Dask array was made from, also inside xarray. Not what its functions open themselves."""
-    graph = array.__dask_graph__() if hasattr(array, "__dask_graph__") else None
-    layers = (layer for layer in getattr(graph, "layers", {}).values() if layer.is_materialized())
-    return [x for layer in layers for x in layer.values() if hasattr(x, "shape")]
+    return list(filter(is_zarr, (array, *sources_of(array))))
 
 
 def _with_viewed(array: Any, out: Any) -> list[Any]:
@@ -96,7 +90,7 @@ def _places_of(array: Any) -> list[Path]:
     mapped = _mapped(array)
     if mapped is not None:
         return [Path(mapped.filename)]
-    directory = directory_of(array) if hasattr(array, "store") else None
+    directory = directory_behind(array) if is_zarr(array) else None
     return [] if directory is None else [directory]
 
 

@@ -14,6 +14,7 @@ from array_api_compat import is_dask_array
 from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
+from cqs.sources.dask_graphs import sources_of
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.hdf5 import dataset_of, file_of, reopened, stamp_of
 from cqs.sources.marks import mark, refuse_unfinished
@@ -92,7 +93,8 @@ class SliceInput(OnDisk):
         SourceError
             If the array is marked as an incomplete output.
         """
-        refuse_unfinished(dataset_of(array), name)
+        for source in (dataset_of(array), *sources_of(array)):
+            refuse_unfinished(source, name)
         return cls(array, name, stamp_of(dataset_of(array)))
 
     @property

@@ -5,7 +5,9 @@ import os
 import shutil
 import uuid
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from math import prod
 from pathlib import Path
 from typing import Any, Self
@@ -13,14 +15,15 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
+from cqs.backend.threads import Threads, delayed_interrupts
 from cqs.errors import OutputError
-from cqs.sources.files import hold, reason_of, release, rename, unfinished_of
-from cqs.sources.marks import mark, run_of
+from cqs.sources.files import hold, reason_of, release, rename, replaced_error, unfinished_of
+from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
-from cqs.sources.zarr_stores import directory_of, import_zarr, read_again
+from cqs.sources.zarr_stores import directory_of, import_zarr, is_stale, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
 
@@ -75,8 +78,16 @@ class ZarrOutput(OnDisk):
 
     @classmethod
     def of(cls, array: Any, **inputs: Input) -> Self:
-        """Wrap an array as an output. It is not modified before `begin`."""
-        return cls(array, layout_of(array, "out"), inputs=inputs)
+        """Wrap an array as an output. It is not modified before `begin`.
+
+        Raises
+        ------
+        OutputError
+            If the array was resized or replaced since it was opened.
+        """
+        output = cls(array, layout_of(array, "out"), inputs=inputs)
+        output._stored_attributes()
+        return output
 
     @property
     def where(self) -> str:
@@ -104,12 +115,16 @@ class ZarrOutput(OnDisk):
         OutputError
             If the array cannot be written to.
         """
-        earlier = dict(read_again(self.array).attrs)
-        self._mark(False)
-        for name, x in self.inputs.items():
-            if any(run_of(read_again(array)) == self._run for array in zarr_arrays_of(x)):
+        earlier = self._stored_attributes()
+        self._mark(earlier, is_complete=False)
+        try:
+            for name, x in self.inputs.items():
+                if any(run_of(read_again(array, name).attrs) == self._run for array in zarr_arrays_of(x)):
+                    raise shared_error("out", name, self.where)
+        except BaseException:
+            with suppress(Exception):  # the first error says more
                 self.array.attrs.put(earlier)
-                raise shared_error("out", name, self.where)
+            raise
         return self
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
@@ -122,13 +137,25 @@ class ZarrOutput(OnDisk):
         """
         bounds = bounds_of(self.shape, lead, start, stop)
         block = rows.reshape([len(axis) for axis in bounds])
-        for in_array, in_block in pieces(bounds, self.chunk, self.layout.n_written) if block.size else ():
-            try:
-                self.array.set_basic_selection(in_array, block[in_block].astype(self.dtype, copy=False))
-            except MemoryError:
-                raise
-            except Exception as error:
-                raise _failed(self.where, error) from error
+        parts, threads = pieces(bounds, self.chunk) if block.size else iter(()), Threads()
+        try:
+            while some := [(place, block[part]) for place, part in islice(parts, self.layout.n_written)]:
+                threads.share(some, lambda part, _: self._write_chunk(*part), len(some))
+        finally:
+            threads.shutdown()
+
+    def _write_chunk(self, place: tuple[slice, ...], rows: npt.NDArray[Any]) -> None:
+        """Write to one chunk, and wait for the request to end in any case.
+
+        If Zarr is interrupted, or one of several chunks fails, its requests go on, and could spoil the next run.
+        """
+        try:
+            with delayed_interrupts():
+                self.array.set_basic_selection(place, rows.astype(self.dtype, copy=False))
+        except MemoryError:
+            raise
+        except Exception as error:
+            raise _failed(self.where, error) from error
 
     def finish(self) -> Any:
         """Mark the array as complete, and return it.
@@ -136,20 +163,34 @@ class ZarrOutput(OnDisk):
         Raises
         ------
         OutputError
-            If another run has written to the array as well. It stays marked as incomplete.
+            If another run has written to the array as well, or has resized it. It stays marked as incomplete.
+        SourceError
+            If the store does not answer.
         """
-        if read_again(self.array).attrs.get("cqs", {"run": self._run}).get("run") != self._run:
-            self._mark(False)
+        attributes = self._stored_attributes()
+        is_ours = NAME not in attributes or run_of(attributes) == self._run
+        self._mark(attributes, is_complete=is_ours)
+        if not is_ours:
             raise OutputError(f"{self.where} was written to by another run at the same time; run one after the other")
-        self._mark(True)
         return self.array
 
     def abandon(self) -> None:
         """Do nothing. The contents of the array are undefined, and it stays marked as incomplete."""
 
-    def _mark(self, is_complete: bool) -> None:
+    def _stored_attributes(self) -> dict[str, Any]:
+        """Return the attributes in the store. Zarr writes them with all other metadata, which must be up to date."""
+        current = read_again(self.array, "out")
+        if is_stale(self.array, current):
+            remedy = "open it again, without consolidated metadata"
+            raise OutputError(f"{self.where} was resized or replaced since it was opened; {remedy}")
+        return dict(current.attrs)
+
+    def _mark(self, attributes: Mapping[str, Any], is_complete: bool) -> None:
+        """Store attributes with the mark."""
+        marked = dict(attributes)
+        mark(marked, is_complete, as_text=False, **({} if is_complete else {"run": self._run}))
         try:
-            mark(self.array.attrs, is_complete, as_text=False, **({} if is_complete else {"run": self._run}))
+            self.array.attrs.put(marked)
         except Exception as error:
             raise _failed(self.where, error) from error
 
@@ -188,7 +229,7 @@ class ZarrFileOutput(ZarrOutput):
             If the array cannot be written, or another run is writing it.
         """
         zarr, target = import_zarr(), Path(os.path.realpath(path))
-        lock, unfinished = hold(target, is_directory=True), unfinished_of(target)
+        lock, unfinished, run = hold(target, is_directory=True), unfinished_of(target), uuid.uuid4().hex
         try:
             for entry in unfinished.iterdir():  # left by a killed run
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
@@ -200,7 +241,7 @@ class ZarrFileOutput(ZarrOutput):
                 compressors=None,
                 fill_value=np.nan,
                 config={"write_empty_chunks": True},  # otherwise each chunk is compared with the fill value
-                attributes={"cqs": {"complete": False}},
+                attributes={NAME: {"complete": False, "run": run}},
             )
         except BaseException as error:
             shutil.rmtree(unfinished, ignore_errors=True)
@@ -208,7 +249,12 @@ class ZarrFileOutput(ZarrOutput):
             if not isinstance(error, Exception):
                 raise
             raise _failed(str(target), error) from error
-        return cls(array, layout_of(array, "out"), target, [lock])
+        return cls(array, layout_of(array, "out"), target, [lock], _run=run)
+
+    def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
+        """Write some rows, see `ZarrOutput.write`, unless the directory was removed or another run has taken it."""
+        self._refuse_foreign()
+        ZarrOutput.write(self, lead, start, stop, rows)
 
     def finish(self) -> Any:
         """Wait until all data is on disk, rename the directory to its final name, and return the array, read-only.
@@ -222,7 +268,8 @@ class ZarrFileOutput(ZarrOutput):
         unfinished = unfinished_of(self.path)
         try:
             _sync(unfinished)
-            self._mark(True)
+            self._refuse_foreign()
+            self._mark({}, is_complete=True)
             _sync(unfinished, ["zarr.json"])
         except OSError as error:
             self.abandon()
@@ -238,9 +285,21 @@ class ZarrFileOutput(ZarrOutput):
 
     def abandon(self) -> None:
         """Remove the unfinished array. Do nothing if the output was already finished or abandoned."""
-        if self._lock:  # the lock is still held, so the unfinished directory belongs to this run
-            shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
+        if self._lock:
+            if self._owner() in (None, self._run):
+                shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
             release(self._lock.pop(), self.path)
+
+    def _owner(self) -> str | None:
+        """Return the run that the unfinished directory belongs to. It is another only where locks have no effect."""
+        try:
+            return run_of(json.loads((unfinished_of(self.path) / "zarr.json").read_bytes())["attributes"])
+        except (OSError, ValueError, KeyError):
+            return None
+
+    def _refuse_foreign(self) -> None:
+        if self._owner() != self._run:  # Zarr would create the directory again, and read lost chunks as NaN
+            raise replaced_error(self.path)
 
 
 def _failed(name: str, error: Exception) -> OutputError:

@@ -3,6 +3,7 @@
 Zarr reads a missing chunk as the fill value. So a process that does not see a store gets wrong numbers, not an error.
 """
 
+import json
 import os
 import sys
 from copy import deepcopy
@@ -13,7 +14,18 @@ from typing import Any
 
 from cqs.errors import BackendError, SourceError
 
-__all__ = ["directory_of", "import_zarr", "is_remote", "is_zarr", "is_zarr_path", "open_again", "read_again", "to_send"]
+__all__ = [
+    "directory_behind",
+    "directory_of",
+    "import_zarr",
+    "is_remote",
+    "is_stale",
+    "is_zarr",
+    "is_zarr_path",
+    "open_again",
+    "read_again",
+    "to_send",
+]
 
 
 def import_zarr() -> ModuleType:
@@ -48,11 +60,22 @@ def is_zarr_path(path: str | os.PathLike[str]) -> bool:
 
 def directory_of(array: Any) -> Path | None:
     """Return the local directory of a Zarr array, or None if it is stored elsewhere."""
-    store = _unwrapped(array.store)
+    return _directory_in(_unwrapped(array.store), array.path)
+
+
+def directory_behind(array: Any) -> Path | None:
+    """Return the local directory that an array is probably read from, also through stores that wrap others."""
+    store = array.store
+    while isinstance(store, import_zarr().storage.WrapperStore):
+        store = store._store
+    return _directory_in(store, array.path)
+
+
+def _directory_in(store: Any, path: str) -> Path | None:
     root = getattr(store, "root", None)
     if "file" in _protocols(store):  # whose path may be relative, or begin with ~ or file://
         root = import_module("fsspec.core").strip_protocol(store.path)
-    return Path(root) / array.path if isinstance(root, (str, Path)) else None
+    return Path(root) / path if isinstance(root, (str, Path)) else None
 
 
 def is_remote(array: Any) -> bool:
@@ -67,12 +90,32 @@ def open_again(array: Any) -> Any:
     return import_zarr().open_array(array.store_path, mode="r", zarr_format=array.metadata.zarr_format)
 
 
-def read_again(array: Any) -> Any:
-    """Open an array again, because its group may have been opened with older metadata; the same one if that fails."""
+def read_again(array: Any, name: str) -> Any:
+    """Open an array again, because it may have been opened with older metadata; the same one if its store cannot.
+
+    Raises
+    ------
+    SourceError
+        If the request fails. Checks that rest on the answer must not pass for lack of one.
+    """
     try:
         return open_again(array)
-    except Exception:  # some stores cannot open it, and the array itself will be read anyway
+    except (FileNotFoundError, NotImplementedError, ValueError):  # no metadata of its own, or no way to open it to read
         return array
+    except Exception as error:  # stores raise errors of any type
+        raise SourceError(f"`{name}` cannot be read: {str(error) or type(error).__name__}; run again") from error
+
+
+def is_stale(array: Any, current: Any) -> bool:
+    """Whether an array has other metadata than when it is opened again, apart from attributes."""
+    return _description(array) != _description(current)
+
+
+def _description(array: Any) -> dict[str, Any]:
+    """Return the metadata as it is stored, without attributes. The objects themselves are unequal if they hold NaN."""
+    files = array.metadata.to_buffer_dict(import_module("zarr.buffer").default_buffer_prototype())
+    stored = json.loads(files["zarr.json" if "zarr.json" in files else ".zarray"].to_bytes(), parse_constant=str)
+    return {key: value for key, value in stored.items() if key != "attributes"}
 
 
 def to_send(array: Any, name: str) -> Any:

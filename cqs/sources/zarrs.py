@@ -152,9 +152,9 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If the array is marked as an incomplete output, or its chunks differ in shape.
+            If the array is marked as an incomplete output, its chunks differ in shape, or its store does not answer.
         """
-        current = read_again(array)
+        current = read_again(array, name)
         refuse_unfinished(current, name)
         return cls(array, name, layout_of(array, name), _has_metadata=current is not array)
 
