@@ -81,10 +81,10 @@ def assert_exact(
     Scores of a large size make the plain formula inaccurate, but only in their own rows. So each row is compared with
     the errors of the formula in rows whose log-sum-exp is similar or closer to 0. Up to 64, all count as similar.
 
-    In a 16-bit output of 16-bit inputs, the errors of many keys cancel, so a third rule is stricter. It divides each
-    error by the root of the sum of the squares of the terms, or by the element if that is larger. The largest quotient
-    must be at most twice that of the plain formula with weights rounded to 16 bits, plus 8 eps of the dtype of sums and
-    one eps of the output's dtype.
+    In a 16-bit output, the errors of many keys cancel, so a third rule is stricter. It divides each error by the root
+    of the sum of the squares of the terms, or by the element if that is larger. The largest quotient must be at most
+    twice that of the plain formula with weights rounded to 16 bits, plus 8 eps of the dtype of sums and one eps of the
+    output's dtype.
 
     Parameters
     ----------
@@ -112,10 +112,11 @@ def assert_exact(
     dtype of `out`. Since its error may be almost 0 by chance for small arrays, the largest error of nine evaluations is
     used, unless a single one is enough for the result to pass. The nine apply the scale to the scores, to the queries,
     or to both queries and keys, and most of them change the queries by one unit in the last place. The output must be
-    finite wherever the plain formula is. Wherever the float64 result is infinite or NaN, the output must be the same.
-    So if the weight of an infinite value vanishes in float32, which gives NaN, the output is refused. For float64
-    inputs, the comparison uses long double instead of float64, if the machine supports it. If the bias of one row
-    cancels products in the millions, errors in other rows may go unnoticed.
+    finite wherever the plain formula is, and the same infinity where only rounding makes that overflow. Wherever the
+    float64 result is infinite or NaN, the output must be the same. So if the weight of an infinite value vanishes in
+    float32, which gives NaN, the output is refused. For float64 inputs, the comparison uses long double instead of
+    float64, if the machine supports it. If the bias of one row cancels products in the millions, errors in other rows
+    may go unnoticed.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(
@@ -192,10 +193,10 @@ def assert_exact_gradients(
     -----
     The formula holds all T x S scores of all heads in memory. Errors are compared with the largest error of the
     formula, as for outputs. For 16-bit gradients, the third rule of `assert_exact` compares them with the formula whose
-    weights and gradients of scores are rounded to 16 bits, as matrix hardware does. Magnitudes are then at least what
-    they would be if all visible weights and gradients of scores were the smallest normal number, 6e-5 in float16. If
-    one row has scores in the thousands, its weights are inaccurate in float32, and errors in other rows may go
-    unnoticed.
+    weights and gradients of scores are rounded to 16 bits, as matrix hardware does. With 16-bit inputs, magnitudes are
+    at least what they would be if all visible weights and gradients of scores were the smallest normal number, 6e-5 in
+    float16. If a row has scores in the thousands, its weights are inaccurate in float32. Errors may then go unnoticed
+    in its dq, in dk and dv of the keys that it sees, and in all of dbias.
 
     Each gradient is judged by its own dtype. One in float32 of 16-bit inputs, such as that of a float32 bias, is only
     that accurate if the backward pass had the output in float32. Otherwise round it to the inputs' dtype first.

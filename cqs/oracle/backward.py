@@ -11,9 +11,9 @@ import numpy.typing as npt
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
 from cqs.oracle.forward import EVALUATIONS
-from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, smallest_normal
+from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, levels_of, smallest_normal
 from cqs.problem import DTYPES, dtype_name
-from cqs.types import Floats
+from cqs.types import Floats, Integers
 
 __all__ = ["BackwardFormula", "Evaluated", "judge_gradients"]
 
@@ -55,7 +55,7 @@ class Evaluated:
             slack = None if self.slack is None or other.slack is None else self.slack + other.slack
             return Evaluated(self.exact + other.exact, self.magnitudes + other.magnitudes, plain, rounding, slack)
 
-    def judged(self, actual: Floats) -> Judgement:
+    def judged(self, actual: Floats, levels: Integers | None = None) -> Judgement:
         """Compare a gradient as `judge_out` does, with sums of magnitudes instead of means."""
         due = self
         if self.slack is not None:  # then what is not finite comes from a wrong output or log-sum-exp, and is wrong
@@ -63,7 +63,9 @@ class Evaluated:
             actual = np.where(is_finite.reshape(actual.shape), actual, actual.dtype.type(np.nan))
             due = self._nearest(actual.reshape(self.exact.shape), self.slack)
         exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (due.exact, due.magnitudes, *due.plain))
-        return judge_out(actual, exact, plain, magnitudes, due.rounding and due.rounding.reshape(actual.shape))
+        rounding = due.rounding and due.rounding.reshape(actual.shape)
+        of_rows = None if levels is None else levels.reshape(*actual.shape[:-1], 1)
+        return judge_out(actual, exact, plain, magnitudes, rounding, of_rows)
 
     def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
         """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""
@@ -75,6 +77,12 @@ class Evaluated:
 
             rounding = self.rounding and replace(self.rounding, formulas=list(map(moved, self.rounding.formulas)))
             return Evaluated(moved(self.exact), self.magnitudes, list(map(moved, self.plain)), rounding, None)
+
+
+def _squared(x: Floats) -> Floats:
+    """Return squares in float64. In float32, those of small weights would be 0, and their errors infinitely large."""
+    squares: Floats = np.square(x, dtype=np.float64)
+    return squares
 
 
 def _finite(x: Floats) -> Floats:
@@ -150,10 +158,15 @@ class BackwardFormula:
             lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
         return evaluations
 
-    def evaluated(self, exact: tuple[list[Floats], list[Floats]], n: int) -> list[Evaluated]:
-        """Return for each gradient what `exact` has returned, together with n evaluations of the plain formula."""
+    def evaluated(self, exact: tuple[list[Floats], list[Floats]], n: int, dtypes: list[Any]) -> list[Evaluated]:
+        """Return for each gradient what `exact` has returned, together with n evaluations of the plain formula.
+
+        `dtypes` are those of the gradients that will be compared.
+        """
         nothing = [None] * len(exact[0])
-        plain, rounding, slack = zip(*self.plain(n), strict=True), self.rounding(n) or nothing, self.slack() or nothing
+        narrow = next((dtype for dtype in (self.q.dtype, *dtypes) if dtype.itemsize == 2), None)
+        rounding = nothing if narrow is None else self.rounding(narrow, n)
+        plain, slack = zip(*self.plain(n), strict=True), self.slack() or nothing
         return list(map(Evaluated, *exact, map(list, plain), rounding, slack))
 
     def slack(self) -> list[Floats] | None:
@@ -168,23 +181,29 @@ class BackwardFormula:
             of_mean = eps_of(self.out.dtype) / 2 * (sizes * abs(dout)).sum(-1, keepdims=True)
             of_weights = eps_of(self.lse.dtype) / 2 * abs(lse) * weights
             centred = dout @ v.swapaxes(-1, -2) - (out * dout).sum(-1, keepdims=True) + dlse
-            dscores = weights * of_mean + of_weights * abs(centred)
-            return self._products(
-                abs(side.q), abs(k), abs(dout), of_weights, dscores, dscores * slopes, abs(self.scale)
-            )
+            of_scores, scale = of_weights * abs(centred), abs(self.scale)
+            dscores = weights * of_mean + of_scores
+            _, *others = self._products(abs(side.q), abs(k), abs(dout), of_weights, dscores, dscores * slopes, scale)
+            # a row has a single mean, so the terms of its error cancel as the keys do
+            return [scale * (of_mean * abs((weights * slopes) @ k) + (of_scores * slopes) @ abs(k)), *others]
+
+    def levels(self) -> list[Integers | None]:
+        """Return the level of each row of dq, dk and dv, see `levels_of`; for a key the highest of its queries."""
+        scores = self._scores(_Evaluation(self.q.astype(self._dtype), 1.0, self.scale))[1]
+        of_queries = levels_of(np.add(*self._shift_and_logarithm(scores)))
+        of_keys = np.broadcast_to(of_queries, scores.shape).max((-3, -2), initial=0, where=scores != -np.inf)
+        return [of_queries, of_keys, of_keys, *[None] * (self.bias_shape is not None)]
 
     @property
     def _dtype(self) -> np.dtype[Any]:
         return np.dtype(DTYPES[dtype_name(self.q)].accumulator)
 
-    def rounding(self, n: int = EVALUATIONS) -> list[Rounding] | None:
-        """Return the errors that follow if hardware rounds factors to the 16-bit dtype of the inputs, else None.
+    def rounding(self, dtype: Any, n: int = EVALUATIONS) -> list[Rounding]:
+        """Return the errors that follow if hardware rounds factors to a 16-bit dtype.
 
         Hardware rounds the weights and the gradients of scores before the last products. It also rounds the output,
         from which it computes the mean of each row's gradients.
         """
-        if self._dtype == dtype_name(self.q):
-            return None
         side = _Evaluation(self.q.astype(self._dtype), 1.0, self.scale)
         k, v, dout, dlse = self._inputs(side)
         weights, slopes = self._weights(side)
@@ -192,13 +211,14 @@ class BackwardFormula:
         dweights, scale = dout @ v.swapaxes(-1, -2) + dlse, side.q.dtype.type(self.scale)
 
         def rounded(x: Floats, factor: Any = 1) -> Floats:
-            nearest: Floats = (x * factor).astype(self.q.dtype).astype(x.dtype) / factor
+            nearest: Floats = (x * factor).astype(dtype).astype(x.dtype) / factor
             return nearest
 
         with np.errstate(all="ignore"):
             exact = weights * (dweights - (out * dout).sum(-1, keepdims=True))
-            squares = exact**2 + weights**2 * ((out * dout) ** 2).sum(-1, keepdims=True)
-            sizes = self._products(side.q**2, k**2, dout**2, weights**2, squares, squares * slopes**2, scale**2)
+            squares = _squared(exact) + _squared(weights) * _squared(out * dout).sum(-1, keepdims=True)
+            q2, k2, dout2, weights2 = map(_squared, (side.q, k, dout, weights))
+            sizes = self._products(q2, k2, dout2, weights2, squares, squares * _squared(slopes), self.scale**2)
             dscores = weights * (dweights - (rounded(out) * dout).sum(-1, keepdims=True))
             formulas = []
             for i in range(n):  # multiplied by other numbers first, as the rounding errors depend on that
@@ -288,8 +308,11 @@ def judge_gradients(actual: list[Floats], formula: BackwardFormula) -> list[Judg
     """Compare dq, dk, dv and optionally dbias with the formula."""
 
     def judged(n: int) -> list[Judgement]:
-        return [due.judged(x) for due, x in zip(formula.evaluated(exact, n), actual, strict=True)]
+        return [
+            due.judged(x, of_x)
+            for due, x, of_x in zip(formula.evaluated(exact, n, dtypes), actual, levels, strict=True)
+        ]
 
     with single_threaded_blas():  # more threads are slower here
-        exact = formula.exact()
+        exact, levels, dtypes = formula.exact(), formula.levels(), [x.dtype for x in actual]
         return judged_by_few(judged, EVALUATIONS)

@@ -104,21 +104,22 @@ class Rows:
         return out, lse, of_magnitudes
 
     def rounding(self, lse: Floats, out: Floats, n: int = EVALUATIONS) -> Rounding | None:
-        """Return the errors that follow if weights are rounded to the 16-bit dtype of the inputs, as hardware does.
+        """Return the errors that follow if weights are rounded to 16 bits, as hardware does.
 
-        None unless the output `out` has 16 bits as well. `lse` is the exact log-sum-exp.
+        None unless the output `out` has 16 bits. Weights get the dtype of the inputs, or that of `out` if they have
+        more bits. `lse` is the exact log-sum-exp.
         """
-        if self._dtype == dtype_name(self.q) or out.dtype.itemsize > 2:
+        if out.dtype.itemsize > 2:
             return None
         side = _Side(self.q.astype(self._dtype), 1.0, self.scale)
-        shift = np.where(np.isfinite(lse), lse, 0).astype(self._dtype)[..., None]
-        squares = np.zeros((*self._leading, self.v.shape[-1]), self._dtype)
+        shift = np.where(np.isfinite(lse), lse, 0).astype(np.float64)[..., None]
+        squares = np.zeros((*self._leading, self.v.shape[-1]))  # in float32, small and large ones would be lost
         with np.errstate(all="ignore"), single_threaded_blas():
             for keys in self._blocks():
                 (scores,) = self._scores([side], keys)
-                v = np.nan_to_num(self.v[..., keys, :].astype(self._dtype), posinf=0, neginf=0)
-                squares += np.exp(2 * (scores - shift)) @ v**2
-            formulas = self._formula([side] * n, weights_dtype=self.q.dtype)
+                v = np.nan_to_num(self.v[..., keys, :].astype(np.float64), copy=False, posinf=0, neginf=0)
+                squares += np.exp(2 * (scores - shift)) @ np.square(v, out=v)
+            formulas = self._formula([side] * n, weights_dtype=(self.q if self.q.itemsize == 2 else out).dtype)
         return Rounding(np.sqrt(squares), [output for output, _ in formulas])
 
     def plain(self, n: int = EVALUATIONS) -> list[tuple[Floats, Floats]]:

@@ -266,13 +266,12 @@ def judge(
     with np.errstate(all="ignore"):
         widened, *rounded = (x.astype(actual.dtype).astype(exact.dtype) for x in (actual, *plain))
         undefined = ~np.isfinite(exact)
-        finite = np.isfinite(rounded[0]) & ~undefined
         errors = [_errors(x, exact, ~undefined) for x in (widened, *rounded)]
         ulp = eps * max(float(abs(exact).max(initial=0, where=~undefined)), least)
         measures = {
             "absolute": _measure(errors, ULPS * ulp, level_of),
             "relative": _measure(_shares(errors, np.maximum(magnitudes, floors)), granted, level_of),
-            "rounding": (Deviation((), 0.0), np.zeros_like(finite)),
+            "rounding": (Deviation((), 0.0), np.zeros_like(undefined)),
         }
         if rounding and narrower:
             errors += [
@@ -281,7 +280,8 @@ def judge(
             of_sums = magnitudes * (ULPS * eps_of(sums) / eps)  # what the relative comparison allows them
             sizes = np.maximum(np.maximum(rounding.sizes, abs(exact)), np.maximum(of_sums, smallest))
             measures["rounding"] = _measure(_shares(errors, sizes), granted, level_of)
-        lost = finite & ~np.isfinite(widened)
+        # if only the dtype of the result is too narrow, the formula tells which infinity is due
+        lost = ~undefined & np.isfinite(plain[0]) & ~np.isfinite(widened) & (widened != rounded[0])
         unlike = undefined & (widened != exact) & ~(np.isnan(widened) & np.isnan(exact))
     broken = np.argwhere(lost | unlike)[:1].tolist()
     return Judgement(

@@ -183,7 +183,7 @@ class _BackwardPass:
         for numbers in self.sample.drawn(p.n_queries, critical, rng):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
-            (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), n_evaluations(n, dq))
+            (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
             yield len(numbers), [placed(due.judged(dq), head, numbers)]
 
     def of_keys(self, kv_head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
@@ -191,12 +191,13 @@ class _BackwardPass:
         p = self.forward.problem
         shared = p.n_heads // p.n_kv_heads
         heads = [(*kv_head[:-1], kv_head[-1] * shared + i) for i in range(shared)]
-        edges = edge_keys(p.mask.at(heads[0]), p.n_queries, p.n_keys)
+        masks = [p.mask.at(head) for head in (heads[:1] if p.mask.is_shared else heads)]
+        edges = np.concatenate([edge_keys(mask, p.n_queries, p.n_keys) for mask in masks])
         critical = np.union1d(border_keys(p.n_keys, self.sample.workers, self.sample.plan), edges)
         for numbers in self.sample.drawn(p.n_keys, critical, rng):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
-            sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), n_evaluations(n, given[0]))
+            sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), given, n)
             yield len(numbers), [placed(due.judged(x), kv_head, numbers) for due, x in zip(sums, given, strict=True)]
 
     def _blocks(self, n_tokens: int, n_others: int) -> Iterator[Integers]:
@@ -221,9 +222,11 @@ class _BackwardPass:
         k, v = (_finite(name, x.rows(kv_head, numbers)) for name, x in (("k", self.forward.k), ("v", self.forward.v)))
         return _Keys(numbers, k[None], v[None])
 
-    def _summed(self, pairs: Iterable[tuple[_Queries, _Keys]], wanted: slice, n: int) -> list[Evaluated]:
-        """Add up the terms of some of (dq, dk, dv) over blocks of pairs, with n evaluations of the plain formula."""
-        p, scores = self.forward.problem, self.forward.scores
+    def _summed(
+        self, pairs: Iterable[tuple[_Queries, _Keys]], wanted: slice, given: list[Floats], n: int
+    ) -> list[Evaluated]:
+        """Add up the terms of some of (dq, dk, dv) over blocks of pairs, to be compared with the `given` rows."""
+        p, scores, n = self.forward.problem, self.forward.scores, n_evaluations(n, given[0])
         sums: list[Evaluated] = []
         for queries, keys in pairs:
             visible = p.mask.at(queries.head).visible(queries.numbers[:, None], keys.numbers)
@@ -234,7 +237,7 @@ class _BackwardPass:
                 change=partial(scores.of_head, queries.head, queries.numbers, keys.numbers),
                 dlse=queries.dlse, out=queries.out, lse=queries.lse,
             )  # fmt: skip
-            terms = formula.evaluated(formula.exact(), n)[wanted]
+            terms = formula.evaluated(formula.exact(), n, [x.dtype for x in given])[wanted]
             sums = list(map(add, sums, terms)) if sums else terms
         return sums
 
