@@ -21,6 +21,7 @@ from cqs.quorum import (
 )
 from cqs.quorum.construction import KINDS, Listed
 from cqs.quorum.constructions import drop_redundant, move
+from cqs.quorum.constructions.amendments import Repaired
 from cqs.quorum.constructions.lifts import Lift
 from cqs.quorum.hall import hall_coefficients
 from cqs.quorum.proof import Step, check_all
@@ -241,3 +242,13 @@ def test_a_lift_that_reaches_further_than_it_must_does_not_call_that_half() -> N
 def test_a_base_that_misses_a_single_residue_is_no_cover() -> None:
     with pytest.raises(CertificateError, match="theta"):
         Certificate(8, (0, 1, 3), Listed(8, (0, 1, 3))).verify()  # 4 is its own negative
+
+
+@pytest.mark.parametrize(
+    "construction",
+    [Repaired(Repaired(Listed(7, (0,)), (1,)), (3,)), Repaired(Lift(Listed(1, (0,)), (), 7), (0, 1, 3))],
+    ids=["half a repair", "empty ruler"],
+)
+def test_a_false_step_fails_although_the_conclusion_is_true(construction: Any) -> None:
+    with pytest.raises(CertificateError, match="of the proof does not hold"):
+        Certificate(7, (0, 1, 3), construction).verify()

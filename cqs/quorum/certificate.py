@@ -12,6 +12,9 @@ from cqs.quorum.proof import Step, check_all
 
 __all__ = ["Certificate"]
 
+# what a construction raises whose numbers were made up
+_ERRORS_OF_NONSENSE = ArithmeticError, AttributeError, LookupError, MemoryError, RecursionError, TypeError, ValueError
+
 _FORMAT = "cqs.certificate/1"
 
 
@@ -66,7 +69,7 @@ class Certificate:
         """
         try:
             check_all(self._steps())
-        except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        except _ERRORS_OF_NONSENSE as error:
             if isinstance(error, CertificateError):
                 raise
             raise CertificateError(f"the proof cannot be followed: {type(error).__name__}: {error}") from error
@@ -111,7 +114,7 @@ class Certificate:
             if values["format"] != _FORMAT:
                 raise ValueError(f"the format {values['format']!r}")
             return cls(_read(values["modulus"]), _read(values["base"]), _read(values["construction"]))
-        except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        except _ERRORS_OF_NONSENSE as error:
             rule, got = f"be a certificate in the format {_FORMAT}", f"{type(error).__name__}: {error}"
             raise CertificateError.of("text", rule, got, "was it written by `to_json` of another cqs?") from None
 

@@ -9,6 +9,7 @@ import numpy as np
 from cqs.quorum.construction import Construction, registered
 from cqs.quorum.constructions.repair import difference_counts
 from cqs.quorum.cover import DifferenceCover
+from cqs.quorum.hall import covers
 from cqs.quorum.proof import Step
 
 __all__ = ["Reduced", "Repaired", "drop_redundant"]
@@ -42,12 +43,12 @@ class Repaired:
         return tuple(sorted({*self.construction.elements(), *self.added}))
 
     def steps(self) -> Iterator[Step]:
-        """Yield the steps of the construction and the added elements; the Hall identity then proves the cover."""
+        """Yield the steps of the construction and the added elements."""
         yield from self.construction.steps()
         elements = self.construction.elements()
         yield Step(
             f"what that leaves out is reached with {len(self.added)} more elements: {', '.join(map(str, self.added))}",
-            check=lambda: len(set(elements) | set(self.added)) == len(elements) + len(self.added) and bool(self.added),
+            check=lambda: 0 < len(self.added) == len(set(self.added) - set(elements)) and covers(self),
         )
 
     def __str__(self) -> str:

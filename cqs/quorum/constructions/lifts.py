@@ -85,7 +85,7 @@ class Lift:
         yield Step(
             f"so D + {v} R reaches every x from 0 to L v = {L * v}, {share} Z_{W}",
             rf"x = (a - b) + {v}\,(r - r'), \quad W = {W} {sign} 2 L v + 1 = {2 * L * v + 1}",
-            lambda: (L * v >= W // 2) is is_whole,
+            lambda: bool(self.ruler) and (L * v >= W // 2) is is_whole,
         )
 
     def __str__(self) -> str:
