@@ -141,3 +141,19 @@ def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatc
     assert "`--trace` must not exist yet" in cli(f"{line} trace.json --job new.job")[2]
     assert cli(f"{line} trace.json")[0] == 0
     assert sum(entry.get("cat") == "TaskDone" for entry in json.loads(Path("trace.json").read_text())) == 7
+
+
+def test_a_new_job_does_not_replace_the_trace_of_another_run(cli: Run, tmp_path: Path) -> None:
+    assert cli(f"{RUN} -o a.npy --trace trace.json")[0] == 0
+    (tmp_path / "run.job").mkdir()
+    code, _, err = cli(f"{RUN} -o b.npy --trace trace.json --job run.job")
+    assert code == 2
+    assert "--force" in err
+
+
+def test_a_result_whose_header_is_no_python_is_computed_again(cli: Run, tmp_path: Path) -> None:
+    assert cli(f"{RUN} --workers 1 --job run.job -o a.npy")[0] == 0
+    (result,) = (tmp_path / "run.job" / "results").iterdir()
+    result.write_bytes(result.read_bytes().replace(b"}", b"|", 1))
+    assert "is damaged" in " ".join(cli(f"{RUN} --job run.job -o b.npy")[2].split())
+    assert cli(f"{RUN} --job run.job -o b.npy")[0] == 0

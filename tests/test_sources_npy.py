@@ -330,3 +330,13 @@ def test_mapped_files_may_have_been_removed(tmp_path: Path) -> None:
     for path in tmp_path.iterdir():
         path.unlink()
     assert (cqs.attention(x, x, x, bias=bias, out=out) == 1).all()
+
+
+def test_an_input_is_guarded_after_a_change_of_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    np.save("x.npy", np.ones((1, 5, 2)))
+    x = NpyInput("x.npy")
+    monkeypatch.chdir("..")
+    with pytest.raises(OptionError, match="`out` must not be an input"):
+        cqs.attention(x, x, x, out=tmp_path / "x.npy")
+    x.close()

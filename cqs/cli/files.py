@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from tokenize import TokenError
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -16,7 +17,7 @@ import numpy.typing as npt
 from cqs.backend.arrays import dtype_of
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
-from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, unfinished_of
+from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, settle, unfinished_of
 from cqs.sources.overlap import is_in
 from cqs.units import shortened
 
@@ -37,7 +38,7 @@ FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices
 # errors that NumPy and `zipfile` raise when they read a damaged file
 _UNREADABLE = (
     ValueError, EOFError, KeyError, TypeError, OverflowError, RuntimeError, lzma.LZMAError, zipfile.BadZipFile,
-    zlib.error, pickle.UnpicklingError,
+    zlib.error, pickle.UnpicklingError, SyntaxError, TokenError,
 )  # fmt: skip
 
 
@@ -120,6 +121,9 @@ class MappedFiles:
 
     def __init__(self, paths: Iterable[str | None]) -> None:
         self._stamps = {path: Stamp.of(path) for path in paths if path is not None and os.path.isfile(path)}
+        for path in self._stamps:
+            with suppress(OSError), open(path, "rb") as file:  # reading it later says what is wrong
+                settle(file.fileno())
 
     def check(self) -> None:
         """Raise `SourceError` if a file was written to. One that was removed or replaced keeps its numbers."""

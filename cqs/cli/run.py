@@ -23,6 +23,7 @@ from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
+from cqs.jobs.directory import MANIFEST
 from cqs.kernels import KERNELS
 from cqs.progress import run_bar
 from cqs.schedule import Plan
@@ -146,11 +147,12 @@ def _targets(args: Arguments) -> dict[str, Path]:
     kinds = {"out": (".npy", ".zarr"), "lse": (".npy",), "trace": (".json",)}
     input_paths = [*args.files, *filter(None, (args.mask, args.bias, args.documents, args.sink_logits))]
     job = None if args.job is None else Path(args.job)
+    is_begun = job is not None and os.path.isfile(job / MANIFEST)
     targets: dict[str, Path] = {}
     for name, allowed in kinds.items():
         destination, option = getattr(args, name), "-o" if name == "out" else f"--{name}"
         if destination is not None:
-            is_resumed = name == "trace" and job is not None and job.is_dir() and _is_trace(destination)
+            is_resumed = name == "trace" and is_begun and _is_trace(destination)
             target = check_output(option, destination, input_paths, args.force or is_resumed, allowed)
             if any(is_in(target, other) or is_in(other, target) for other in targets.values()):
                 raise OptionError.of(option, "be another file than -o", destination, "write to another file")

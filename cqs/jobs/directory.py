@@ -19,9 +19,9 @@ from cqs.sources.files import is_there, refuse_url
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
 
-__all__ = ["JobDirectory"]
+__all__ = ["MANIFEST", "JobDirectory"]
 
-_MANIFEST, _RESULTS, _NAME = "job.json", "results", re.compile(r"[0-9]{6,}\.npz")
+MANIFEST, _RESULTS, _NAME = "job.json", "results", re.compile(r"[0-9]{6,}\.npz")
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 _PATIENCE = 5.0  # seconds to wait for another run to write its manifest
 
@@ -88,7 +88,7 @@ class JobDirectory:
             reason = getattr(error, "strerror", None) or error
             remedy = "start another job, or remove this one"
             raise OptionError.of(
-                "job", f"have a {_MANIFEST} that can be read", f"{self.path}: {reason}", remedy
+                "job", f"have a {MANIFEST} that can be read", f"{self.path}: {reason}", remedy
             ) from None
 
     def create(self, manifest: Manifest) -> Manifest:
@@ -101,7 +101,7 @@ class JobDirectory:
         OutputError
             If the directory cannot be written to.
         """
-        unfinished = self.path / f".{_MANIFEST}.{uuid.uuid4().hex}"
+        unfinished = self.path / f".{MANIFEST}.{uuid.uuid4().hex}"
         try:
             self._results.mkdir(parents=True, exist_ok=True)  # results may have been deleted
             if not self._manifest.exists():
@@ -214,7 +214,7 @@ class JobDirectory:
 
     @property
     def _manifest(self) -> Path:
-        return self.path / _MANIFEST
+        return self.path / MANIFEST
 
     @property
     def _results(self) -> Path:
@@ -229,4 +229,4 @@ def _owner(manifest: Manifest, i: int) -> str:
 def _is_ours(path: Path) -> bool:
     """Whether a file or directory was left by a run that was killed before it could begin the job."""
     is_empty_results = path.name == _RESULTS and path.is_dir() and not any(path.iterdir())
-    return is_empty_results or path.name.startswith(f".{_MANIFEST}.")
+    return is_empty_results or path.name.startswith(f".{MANIFEST}.")

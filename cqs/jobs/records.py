@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from pathlib import Path
+from tokenize import TokenError
 from typing import Any
 
 import numpy as np
@@ -24,7 +25,10 @@ __all__ = ["is_whole", "read_result", "write_result"]
 
 _ARRAYS = ("out", "lse", "rest")
 # errors that `zipfile` and NumPy raise when they read a damaged file
-_DAMAGED = (zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError, OverflowError, RuntimeError, ValueError)
+_DAMAGED = (
+    zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError, OverflowError, RuntimeError, SyntaxError,
+    TokenError, TypeError, ValueError,
+)  # fmt: skip
 
 
 def write_result(path: Path, owner: str, result: TaskResult) -> int:

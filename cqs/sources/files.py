@@ -7,6 +7,7 @@ rename or remove files that are open, nor open directories.
 import errno
 import os
 import stat
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,7 @@ __all__ = [
     "release",
     "rename",
     "replaced_error",
+    "settle",
     "try_hold",
     "unfinished_of",
     "write_at",
@@ -70,6 +72,16 @@ class Stamp(NamedTuple):
         if self.size != later.size:
             return f"it had {self.size} bytes and has {later.size}"
         return "it was replaced" if self.inode != later.inode else "it was written to"
+
+
+def settle(descriptor: int) -> None:
+    """Make later writes through a memory map change the stamp of an open file, where that is possible.
+
+    Linux sets the time when a page is first written to after it was last saved, so this saves all pages.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):  # not every file system can
+            os.fsync(descriptor)
 
 
 def changed_error(path: str, change: str) -> SourceError:

@@ -6,9 +6,7 @@ truncated file would kill the process.
 
 import os
 import platform
-import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
@@ -22,7 +20,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
 from cqs.errors import SourceError
-from cqs.sources.files import Stamp, changed_error, read_at
+from cqs.sources.files import Stamp, changed_error, read_at, settle
 from cqs.sources.on_disk import native
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
@@ -61,7 +59,7 @@ class NpyInput:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.fspath(path)
-        self._place = os.path.abspath(self.path)
+        self.place = os.path.abspath(self.path)
         try:
             self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115  # closed by `close`
         except OSError as error:
@@ -96,13 +94,8 @@ class NpyInput:
         return rows if self._is_native else rows.byteswap(inplace=True)
 
     def settle(self) -> None:
-        """Make later writes through a memory map change the time of the file, where that is possible.
-
-        Linux sets the time when a page is first written to after it was last saved, so this saves all pages.
-        """
-        if sys.platform == "linux":
-            with suppress(OSError):  # not every file system can
-                os.fsync(self._file.fileno())
+        """Make later writes through a memory map change the time of the file, where that is possible."""
+        settle(self._file.fileno())
 
     def close(self) -> None:
         """Close the file."""
@@ -128,7 +121,7 @@ class NpyInput:
             buffer, offset = buffer[n:], offset + n
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Elsewhere, (self._place, self.stamp, self.shape, self.dtype)
+        return _Elsewhere, (self.place, self.stamp, self.shape, self.dtype)
 
 
 @dataclass(frozen=True, slots=True)

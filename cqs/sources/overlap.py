@@ -44,7 +44,7 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
         if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
             continue  # separate parts of the same file are fine
         arrays = [x for source in (array, *sources_of(array)) for x in _with_viewed(source, out)]
-        input_places = [Path(x.path)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
+        input_places = [Path(x.place)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
         if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
             raise shared_error(out_name, name, str(places[0] if places else out))
 
