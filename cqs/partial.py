@@ -112,8 +112,8 @@ def merge(a: Partial, b: Partial) -> Partial:
     Notes
     -----
     *Law.* `attend(q, keys + more) == merge(attend(q, keys), attend(q, more))`. So, up to rounding, `merge` is
-    associative and commutative, with `Partial.empty` as its identity. It cannot overflow, since it only exponentiates
-    differences to the larger log-sum-exp.
+    associative and commutative, with `Partial.empty` as its identity. Its weights cannot overflow, since they are
+    exponentials of differences to the larger log-sum-exp.
 
     References
     ----------

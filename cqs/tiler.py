@@ -18,6 +18,7 @@ from cqs.schedule import HeadBlock, Plan, Strip, Task
 from cqs.schedule.memory import SINK_ROWS, UNSEEN_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.sources import ArrayOutput, Output, check_out
+from cqs.sources.output import check_output
 from cqs.sums import FileSums, MemorySums, OutputSums, Sums
 from cqs.types import Array, HeadIndex, Namespace
 from cqs.worker import TaskResult
@@ -37,7 +38,8 @@ class Tiler:
         Plan whose tasks are merged.
     out : array `(*B, H, T, E)`, or Output
         Destination of the output, in the dtype of the inputs or of the accumulators. An array in the accumulators'
-        dtype is used as the accumulator itself. An `Output` gets each row once, when it is complete.
+        dtype is used as the accumulator itself. It is overwritten at once, so it must not be an input of the workers.
+        An `Output` gets each row once, when it is complete.
     sink_logits : array, `(*B, H, 1)`, optional
         Attention-sink logits, which take part in every softmax and have no value. Required if the plan was made with
         them.
@@ -81,6 +83,7 @@ class Tiler:
                 check_out(self._output.array, problem)
             like = self._output.array
         else:
+            check_output(self._output, problem)
             like = np.empty(0)
         xp = namespace_of(out=like)
         dtype = dtype_of(xp, problem.accumulator_dtype)

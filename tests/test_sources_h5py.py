@@ -237,3 +237,41 @@ def test_another_process_opens_a_file_once_and_takes_a_copy_of_it(tmp_path: Path
     first, second = pickle.loads(sent), pickle.loads(sent)
     np.testing.assert_array_equal(first.read(None, 0, 50), X)
     assert first._opened.array is second._opened.array  # and with it the chunks that were decompressed
+
+
+class Tripled(h5py.Dataset):
+    def __getitem__(self, index: Any) -> Any:
+        return 3 * super().__getitem__(index)
+
+
+class Forwarding:
+    """Triples what it reads, and looks like a dataset otherwise."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dset = dataset
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._dset, name)
+
+    def __getitem__(self, index: Any) -> Any:
+        return 3 * self._dset[index]
+
+
+@pytest.mark.parametrize("wrap", [lambda x: Tripled(x.id), Forwarding], ids=["subclass", "wrapper"])
+def test_what_wraps_a_dataset_is_not_bypassed(wrap: Any, tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file.create_dataset("x", data=X, chunks=(1, 1, 2, 4))  # so many that a dataset is read in pieces
+    with h5py.File(tmp_path / "x.h5") as file:
+        source = SliceInput.of(wrap(file["x"]), "k")
+        assert np.array_equal(source.read(None, 0, 50), 3 * X)
+        with pytest.raises(TypeError, match="cannot be pickled"):  # another process must not open the dataset instead
+            pickle.dumps(source)
+
+
+def test_another_process_does_not_take_a_file_for_its_copy_in_memory(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["x"] = X
+    with h5py.File(tmp_path / "x.h5", driver="core") as file:
+        sent = pickle.loads(pickle.dumps(SliceInput.of(file["x"], "k")))
+    with pytest.raises(SourceError, match="open with the driver 'core'"):
+        sent.read(None, 0, 50)

@@ -77,3 +77,10 @@ def test_an_output_need_not_be_readable() -> None:
 
 def test_there_may_be_no_keys_to_slice() -> None:
     assert not cqs.attention(X, Sliced(X[:, :0]), Sliced(X[:, :0]), out=np.ones_like(X)).any()
+
+
+def test_gradients_may_not_be_summed_in_what_is_read() -> None:
+    k, (out, lse) = X.copy(), cqs.attention(X, X, X, return_lse=True)
+    with pytest.raises(OptionError, match=r"`into\[1\]` must .*`k`"):
+        cqs.attention_backward(X, X, Sliced(k), X, out, lse, into=[0 * X, k, 0 * X])
+    assert np.array_equal(k, X)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import array_api_strict
@@ -10,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cqs.errors import CQSError, DTypeError, TileError
+from cqs.errors import CQSError, DTypeError, ShapeError, TileError
 from cqs.kernels import KERNELS
 from cqs.masks import Causal, Documents, NoMask
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Plan, Scheduler, Strip, Task
-from cqs.sources import ArraySource
+from cqs.sources import ArraySource, NpyOutput
 from cqs.testing import assert_exact
 from cqs.tiler import Tiler
 from cqs.worker import TaskResult, Worker
@@ -340,3 +341,13 @@ def test_a_result_of_another_scale_or_mask_is_refused(ours: dict[str, Any], thei
     worker = Worker.of(other, ArraySource(*arrays()))
     with pytest.raises(TileError, match=r"task 0 was computed for q \(2, 60, 6\).*and planned for"):
         Tiler(plan, np.empty((2, T, 4), np.float32)).add(worker.run(plan.task(0)))
+
+
+@pytest.mark.parametrize(("n_more", "dtype"), [(-1, "float32"), (1, "float32"), (0, "float16"), (0, "int32")])
+def test_a_file_of_the_wrong_shape_or_type_is_refused(n_more: int, dtype: str, tmp_path: Path) -> None:
+    plan = planned(7)
+    *lead, n_rows, width = plan.problem.out_shape
+    output = NpyOutput.create(tmp_path / "out.npy", (*lead, n_rows + n_more, width), np.dtype(dtype))
+    with pytest.raises(ShapeError if n_more else DTypeError, match="`out` must"):
+        Tiler(plan, output)
+    output.abandon()

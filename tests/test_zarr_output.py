@@ -166,3 +166,10 @@ def test_a_request_that_fails_lets_no_input_pass_as_output(tmp_path: Path) -> No
     current = zarr.open_array(tmp_path / "x")
     assert dict(current.attrs) == {"mine": 1}
     assert np.array_equal(current[...], X)
+
+
+def test_an_input_is_not_read_by_the_metadata_of_an_array_that_it_has_replaced(tmp_path: Path) -> None:
+    old = stored(tmp_path / "x")
+    stored(tmp_path / "x", overwrite=True, chunk_key_encoding={"name": "default", "separator": "."})
+    with pytest.raises(SourceError, match="`k` was resized or replaced since it was opened"):
+        cqs.attention(X, old, X)

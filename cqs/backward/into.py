@@ -11,6 +11,7 @@ from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources import ArrayInput, Input, like_of, refuse_overlap
 from cqs.sources.arrays import check_writeable
+from cqs.sources.opening import in_memory
 from cqs.sources.overlap import refuse_shared
 
 __all__ = ["checked_into"]
@@ -40,7 +41,7 @@ def checked_into(into: Any, problem: AttentionProblem, read: Mapping[str, Input]
         if dtype_name(x) != dtype:
             raise DTypeError.of(name, f"be of type {dtype}, in which gradients are summed", x.dtype, "reallocate it")
         check_writeable(x, name)
-        refuse_overlap(x, name, **{other: y.array for other, y in others.items() if isinstance(y, ArrayInput)})
+        refuse_overlap(x, name, **in_memory(others))
         refuse_shared(x, others, name)
         others[name] = ArrayInput(x)
     return Gradients(*into)

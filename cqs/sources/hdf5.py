@@ -5,7 +5,7 @@ from typing import Any
 
 from cqs.sources.files import Stamp
 
-__all__ = ["dataset_of", "file_of", "reopened", "stamp_of"]
+__all__ = ["dataset_of", "file_of", "is_of_h5py", "reopened", "stamp_of"]
 
 _MOST_OPEN = 8
 _still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
@@ -21,6 +21,11 @@ def file_of(array: Any) -> tuple[str, str] | None:
 def dataset_of(array: Any) -> Any:
     """Return the dataset behind a view by h5py's `astype`, and any other array as it is."""
     return getattr(array, "_dset", array)
+
+
+def is_of_h5py(array: Any) -> bool:
+    """Whether an array has the numbers that its file has. Subclasses and wrappers of datasets may change them."""
+    return type(array).__module__.startswith("h5py.")
 
 
 def stamp_of(array: Any) -> Stamp | None:

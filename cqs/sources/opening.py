@@ -1,7 +1,7 @@
 """Opening the inputs and the output that a caller passes: arrays, paths, or arrays on disk."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,13 +12,13 @@ import numpy as np
 from array_api_compat import is_dask_array
 
 from cqs.backend.arrays import namespace_of
-from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
+from cqs.errors import BackendError, OptionError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
 from cqs.sources.files import output_path, refuse_pipe, refuse_url, unfinished_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.npy_output import NpyOutput
-from cqs.sources.output import Output
+from cqs.sources.output import Output, check_output
 from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of
@@ -27,7 +27,7 @@ from cqs.sources.zarr_stores import is_zarr, is_zarr_path
 from cqs.sources.zarrs import ZarrInput
 from cqs.types import Array
 
-__all__ = ["NOWHERE", "Target", "like_of", "open_input", "open_inputs", "open_output", "opened_input"]
+__all__ = ["NOWHERE", "Target", "in_memory", "like_of", "open_input", "open_inputs", "open_output", "opened_input"]
 
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
 
@@ -176,10 +176,10 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         slice_output = SliceOutput(out)
         target = _written(slice_output, problem, source, slice_output.begin)
         if (first := slice_output.first) is not None:  # it may wrap an array, as xarray does
-            refuse_overlap(first, **_arrays(source), **_first_tokens(source))
+            refuse_overlap(first, **in_memory(_by_name(source)))
         return target
     check_out(out, problem, **_arrays(source))
-    refuse_overlap(out, **_first_tokens(source))
+    refuse_overlap(out, **in_memory(_by_name(source)))
     namespace_of(q=like, out=out)
     refuse_shared(out, _by_name(source))
     return Target("given", dtype_name(out), lambda: ArrayOutput(out))
@@ -187,11 +187,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
 
 def _written(output: Output, problem: AttentionProblem, source: InputSource, begin: Callable[[], Output]) -> Target:
     _check_library(source)
-    if tuple(output.shape) != problem.out_shape:
-        raise ShapeError.of("out", f"have the result's shape {problem.out_shape}", tuple(output.shape), "make another")
-    allowed = sorted({problem.dtype, problem.accumulator_dtype})
-    if dtype_name(output) not in allowed:
-        raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), "make another")
+    check_output(output, problem)
     refuse_shared(getattr(output, "array", output), _by_name(source))
     write_bytes = getattr(output, "write_bytes", 0)
     return Target("written", dtype_name(output), begin, write_bytes, cached_bytes([output]), chunk_of(output))
@@ -226,10 +222,11 @@ def _arrays(source: InputSource) -> dict[str, Array]:
     return {name: x.array for name, x in _by_name(source).items() if isinstance(x, ArrayInput)}
 
 
-def _first_tokens(source: InputSource) -> dict[str, Array]:
-    """Return the first tokens of inputs that may wrap an array in memory."""
-    views = {name: x.first for name, x in _by_name(source).items() if isinstance(x, SliceInput)}
-    return {name: first for name, first in views.items() if first is not None}
+def in_memory(inputs: Mapping[str, Input]) -> dict[str, Array]:
+    """Return what an output must not overlap: the arrays in memory, and the first tokens of inputs that wrap one."""
+    views = {name: x.first for name, x in inputs.items() if isinstance(x, SliceInput)}
+    arrays = {name: x.array for name, x in inputs.items() if isinstance(x, ArrayInput)}
+    return arrays | {name: first for name, first in views.items() if first is not None}
 
 
 def _file_dtype(problem: AttentionProblem) -> str:

@@ -6,10 +6,12 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
+from cqs.errors import DTypeError, ShapeError
+from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["Output", "byte_parts", "steps"]
+__all__ = ["Output", "byte_parts", "check_output", "steps"]
 
 
 @runtime_checkable
@@ -79,3 +81,12 @@ def byte_parts(rows: npt.NDArray[Any], dtype: Any = None) -> Iterator[memoryview
         for start, stop in steps(0, width, 1) if last - first == 1 else ((0, width),):  # a row may be long
             part = np.ascontiguousarray(rows[first:last, start:stop], dtype=dtype)
             yield part.reshape(-1).view(np.uint8).data if part.size else memoryview(b"")
+
+
+def check_output(output: Output, problem: AttentionProblem) -> None:
+    """Raise a `ShapeError` or `DTypeError` unless an output can hold the result."""
+    if tuple(output.shape) != problem.out_shape:
+        raise ShapeError.of("out", f"have the result's shape {problem.out_shape}", tuple(output.shape), "make another")
+    allowed = sorted({problem.dtype, problem.accumulator_dtype})
+    if dtype_name(output) not in allowed:
+        raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), "make another")

@@ -16,7 +16,7 @@ from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.dask_graphs import sources_of
 from cqs.sources.files import Stamp, changed_error
-from cqs.sources.hdf5 import dataset_of, file_of, reopened, stamp_of
+from cqs.sources.hdf5 import dataset_of, file_of, is_of_h5py, reopened, stamp_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
@@ -100,7 +100,7 @@ class SliceInput(OnDisk):
     @property
     def dtype(self) -> np.dtype[Any]:
         """The dtype of the slices that are read. HDF5 converts them to native byte order."""
-        if file_of(self.array) is not None:
+        if is_of_h5py(self.array) and file_of(self.array) is not None:
             return native(self.array.dtype)
         try:
             dtype: np.dtype[Any] = np.dtype(self.array.dtype)
@@ -155,7 +155,7 @@ class SliceInput(OnDisk):
         bounds, chunk = bounds_of(self.shape, index, start, stop), self.chunk
         array = self.array if np.dtype(self.array.dtype) == self.dtype else self.array.astype(self.dtype)
         met = (-(-axis.stop // n) - axis.start // n for axis, n in zip(bounds, chunk or (), strict=True))
-        if not chunk or prod(met) <= _MOST_CHUNKS or file_of(dataset_of(array)) is None or stop > self.shape[-2]:
+        if not chunk or prod(met) <= _MOST_CHUNKS or not is_of_h5py(array) or stop > self.shape[-2]:
             return array[(*index, slice(start, stop), slice(None))]
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
         for in_array, in_rows in pieces(bounds, chunk, _MOST_CHUNKS):
@@ -174,10 +174,10 @@ class SliceInput(OnDisk):
 
     def __reduce__(self) -> tuple[Any, ...]:
         place = file_of(self.array)
-        if place is None:
+        if place is None or not is_of_h5py(self.array):
             return type(self), (self.array, self.name)
-        path, dataset = place
-        described = self.name, self._stamp, tuple(self.shape), self.dtype, self.array.file.mode != "r"
+        (path, dataset), file = place, self.array.file
+        described = self.name, self._stamp, tuple(self.shape), self.dtype, file.mode != "r", file.driver
         return _Elsewhere, (os.path.abspath(path), dataset, *described)
 
 
@@ -192,6 +192,7 @@ class _Elsewhere:
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
     is_writable: bool
+    driver: str
 
     is_staged: bool = field(default=True, init=False)
 
@@ -203,6 +204,8 @@ class _Elsewhere:
     def _opened(self) -> SliceInput:
         if self.is_writable:  # what was written may not be in the file yet
             raise _unreadable(self.name, f"{self.path} is open for writing", ", and give another file as `out`")
+        if self.driver not in ("sec2", "windows"):  # h5py's defaults; for others, the name may mean another file
+            raise _unreadable(self.name, f"{self.path} is open with the driver {self.driver!r}", ", and no `driver`")
         try:
             current = Stamp.of(self.path)
             array = reopened(self.path, self.dataset, current)

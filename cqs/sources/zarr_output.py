@@ -16,14 +16,14 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.threads import Threads, delayed_interrupts
-from cqs.errors import OutputError
+from cqs.errors import OutputError, SourceError
 from cqs.sources.files import hold, reason_of, release, rename, replaced_error, unfinished_of
 from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
-from cqs.sources.zarr_stores import directory_of, import_zarr, is_stale, read_again
+from cqs.sources.zarr_stores import directory_of, import_zarr, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
 
@@ -163,9 +163,7 @@ class ZarrOutput(OnDisk):
         Raises
         ------
         OutputError
-            If another run has written to the array as well, or has resized it. It stays marked as incomplete.
-        SourceError
-            If the store does not answer.
+            If another run has written to the array as well, or its store fails. It stays marked as incomplete.
         """
         attributes = self._stored_attributes()
         is_ours = NAME not in attributes or run_of(attributes) == self._run
@@ -178,12 +176,11 @@ class ZarrOutput(OnDisk):
         """Do nothing. The contents of the array are undefined, and it stays marked as incomplete."""
 
     def _stored_attributes(self) -> dict[str, Any]:
-        """Return the attributes in the store. Zarr writes them with all other metadata, which must be up to date."""
-        current = read_again(self.array, "out")
-        if is_stale(self.array, current):
-            remedy = "open it again, without consolidated metadata"
-            raise OutputError(f"{self.where} was resized or replaced since it was opened; {remedy}")
-        return dict(current.attrs)
+        """Return the attributes in the store, which others may have set."""
+        try:
+            return dict(read_again(self.array, "out").attrs)
+        except SourceError as error:
+            raise OutputError(str(error)) from error
 
     def _mark(self, attributes: Mapping[str, Any], is_complete: bool) -> None:
         """Store attributes with the mark."""

@@ -19,7 +19,6 @@ __all__ = [
     "directory_of",
     "import_zarr",
     "is_remote",
-    "is_stale",
     "is_zarr",
     "is_zarr_path",
     "open_again",
@@ -91,24 +90,24 @@ def open_again(array: Any) -> Any:
 
 
 def read_again(array: Any, name: str) -> Any:
-    """Open an array again, because it may have been opened with older metadata; the same one if its store cannot.
+    """Open an array again, to see the attributes that it has now; the same one if its store cannot.
 
     Raises
     ------
     SourceError
-        If the request fails. Checks that rest on the answer must not pass for lack of one.
+        If other metadata has changed: Zarr would read wrong numbers, and write the old metadata with any attribute.
+        Also if the request fails, since checks that rest on the answer must not pass for lack of one.
     """
     try:
-        return open_again(array)
+        current = open_again(array)
     except (FileNotFoundError, NotImplementedError, ValueError):  # no metadata of its own, or no way to open it to read
         return array
     except Exception as error:  # stores raise errors of any type
         raise SourceError(f"`{name}` cannot be read: {str(error) or type(error).__name__}; run again") from error
-
-
-def is_stale(array: Any, current: Any) -> bool:
-    """Whether an array has other metadata than when it is opened again, apart from attributes."""
-    return _description(array) != _description(current)
+    if _description(current) != _description(array):
+        remedy = "open it again, without consolidated metadata"
+        raise SourceError(f"`{name}` was resized or replaced since it was opened; {remedy}")
+    return current
 
 
 def _description(array: Any) -> dict[str, Any]:

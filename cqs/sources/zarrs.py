@@ -152,7 +152,7 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If the array is marked as an incomplete output, its chunks differ in shape, or its store does not answer.
+            If the array is marked as an incomplete output, or its chunks differ in shape; also see `read_again`.
         """
         current = read_again(array, name)
         refuse_unfinished(current, name)
