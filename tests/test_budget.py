@@ -1,5 +1,6 @@
 """A memory budget: measured memory is at most the projection, which is at most the budget."""
 
+import os
 import re
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +33,7 @@ def libraries_are_loaded() -> None:
     cqs.attention(x, x, x, memory="16 MiB", mask=SlidingWindow(2) & Causal())
 
 
-@given(call=calls(most_scores=1e7))
+@given(call=calls(most_scores=2e6 if "CI" in os.environ else 1e7))
 @settings(max_examples=settings().max_examples // 4, phases=[Phase.generate])
 def test_the_peak_is_at_most_the_projection_and_that_at_most_the_budget(call: Call) -> None:
     holds_what_it_says(call)

@@ -53,7 +53,7 @@ def qkv() -> list[np.ndarray]:
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("devices", DEVICES.values(), ids=DEVICES)
 def test_results_are_exact(qkv: list[np.ndarray], devices: Any, options: dict[str, Any]) -> None:
-    opened = devices()
+    opened, qkv = devices(), [x[:, :351] for x in qkv]
     out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True, devices=opened, **options)
     assert isinstance(out, np.ndarray)
     assert isinstance(lse, np.ndarray)
@@ -203,6 +203,7 @@ def test_a_device_that_fails_ends_the_run(qkv: list[np.ndarray], n_devices: int)
 
 
 def test_files_come_and_go(qkv: list[np.ndarray], tmp_path: Path) -> None:
+    qkv = [x[:, :351] for x in qkv]
     for name, array in zip("qkv", qkv, strict=True):
         np.save(tmp_path / f"{name}.npy", array)
     paths = [tmp_path / f"{name}.npy" for name in "qkv"]

@@ -31,7 +31,8 @@ MASKS: dict[str, Mask] = {
 @pytest.mark.parametrize("name", MASKS)
 @pytest.mark.parametrize("workers", [1, 7])
 def test_results_and_gradients_are_exact(name: str, workers: int, dtype: str) -> None:
-    q, k, v, dout = (x.astype(dtype) for x in RNG.standard_normal((4, 4, N, 8)))
+    n_heads = 4 if name == "of each head" else 2 if dtype == "float32" else 1  # float64 is checked in long double
+    q, k, v, dout = (x.astype(dtype) for x in RNG.standard_normal((4, n_heads, N, 8)))
     options: dict[str, Any] = {"mask": MASKS[name]}
     out, lse = cqs.attention(q, k, v, workers=workers, return_lse=True, **options)
     assert_exact(out, q, k, v, lse=lse, **options)

@@ -113,6 +113,7 @@ def test_files_and_an_executor(tmp_path: Path) -> None:
         assert_close(cqs.attention_backward(*paths, lse, bias=bias, engine=engine), expected(*arrays)[:3])
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("n", [500, pytest.param(1000, marks=pytest.mark.slow)])  # 1,251 and 5,502 tasks
 @pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(300)])
 @pytest.mark.parametrize("kernel", KERNELS)

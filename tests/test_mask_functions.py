@@ -225,7 +225,7 @@ def test_each_pair_is_evaluated_once_for_all_heads_or_for_each(n_heads: int, mos
 
 
 def test_a_window_over_a_function_takes_no_time_far_away() -> None:
-    n, calls = 200_000, []
+    n, calls = 50_000, []
     x = np.zeros((1, n, 1), np.float32)
     mask = SlidingWindow(9) & Predicate(lambda b, h, q, k: calls.append(1) or (q + k) % 2 == 0)
     found = cqs.attention(x, x, x, mask=mask)

@@ -348,6 +348,7 @@ def test_the_tile_map_shows_a_few_sink_keys(W: int) -> None:
     assert (np.ptp(last_rows, axis=-1).max(axis=1) > 60).all()  # neither grey, white nor black
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("worker", [1500, 1501, 1502])
 def test_one_heavy_load_among_thousands_is_seen(worker: int) -> None:
     loads = np.full(3001, 100)

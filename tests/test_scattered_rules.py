@@ -33,6 +33,7 @@ def inputs_of(n_heads: int) -> list[np.ndarray]:
     return list(np.random.default_rng(0).standard_normal((3, n_heads, N, 8), dtype=np.float32))
 
 
+@pytest.mark.thinned(3)
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 @pytest.mark.parametrize(("n_heads", "workers"), [(1, 1), (8, 1), (3, 3)])
 def test_results_are_exact_and_the_same_on_any_threads(n_heads: int, workers: int, mask: Mask) -> None:

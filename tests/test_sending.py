@@ -128,6 +128,7 @@ OF_PAIRS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.thinned(4)
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("name", OF_PAIRS)
 def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) -> None:
@@ -136,6 +137,7 @@ def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) 
     assert max(sizes) <= x.nbytes * 6 / 31 + n_bytes * (6 / 31) ** 2 + 2 * OF_OBJECTS
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("name", OF_PAIRS)
 def test_a_task_does_not_grow_when_it_is_passed_on_as_by_the_scheduler_of_dask(name: str) -> None:
     class PassingOn(Pickling):
@@ -156,6 +158,7 @@ def test_a_task_of_a_job_gets_its_part_of_a_mask_and_is_saved(tmp_path: Path) ->
     assert second.sizes == []
 
 
+@pytest.mark.thinned(2)
 @pytest.mark.parametrize("name", OF_PAIRS)
 def test_gradients_and_maps_get_their_parts_too(name: str) -> None:
     (q, k, v), options = inputs(), OF_PAIRS[name]
