@@ -6,10 +6,10 @@ from math import prod
 from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import can_replace, dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
-from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.errors import OptionError
 from cqs.pickling import reduce_compactly
-from cqs.problem import AttentionProblem, dtype_name
-from cqs.sources.output import steps
+from cqs.problem import AttentionProblem
+from cqs.sources.output import check_output, steps
 from cqs.types import Array, DType, HeadIndex
 
 __all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "check_writeable", "refuse_overlap"]
@@ -101,11 +101,7 @@ def check_out(out: Array, problem: AttentionProblem, **inputs: Array) -> None:
         accumulators, is read-only, overlaps itself or an input, or belongs to another library or device.
     """
     namespace_of(**inputs, out=out)
-    if tuple(out.shape) != problem.out_shape:
-        raise ShapeError.of("out", f"have the result's shape {problem.out_shape}", tuple(out.shape), "reallocate it")
-    allowed = sorted({problem.dtype, problem.accumulator_dtype})
-    if dtype_name(out) not in allowed:
-        raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(out), "reallocate it")
+    check_output(out, problem, "reallocate it")
     check_writeable(out)
     refuse_overlap(out, **inputs)
 

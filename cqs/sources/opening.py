@@ -178,8 +178,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         if (first := slice_output.first) is not None:  # it may wrap an array, as xarray does
             refuse_overlap(first, **in_memory(_by_name(source)))
         return target
-    check_out(out, problem, **_arrays(source))
-    refuse_overlap(out, **in_memory(_by_name(source)))
+    check_out(out, problem, **in_memory(_by_name(source)))
     namespace_of(q=like, out=out)
     refuse_shared(out, _by_name(source))
     return Target("given", dtype_name(out), lambda: ArrayOutput(out))
@@ -216,10 +215,6 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
 
 def _by_name(source: InputSource) -> dict[str, Input]:
     return {"q": source.q, "k": source.k, "v": source.v}
-
-
-def _arrays(source: InputSource) -> dict[str, Array]:
-    return {name: x.array for name, x in _by_name(source).items() if isinstance(x, ArrayInput)}
 
 
 def in_memory(inputs: Mapping[str, Input]) -> dict[str, Array]:

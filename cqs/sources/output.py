@@ -83,10 +83,10 @@ def byte_parts(rows: npt.NDArray[Any], dtype: Any = None) -> Iterator[memoryview
             yield part.reshape(-1).view(np.uint8).data if part.size else memoryview(b"")
 
 
-def check_output(output: Output, problem: AttentionProblem) -> None:
-    """Raise a `ShapeError` or `DTypeError` unless an output can hold the result."""
+def check_output(output: Output | Array, problem: AttentionProblem, remedy: str = "make another") -> None:
+    """Raise a `ShapeError` or `DTypeError` unless an output or array can hold the result."""
     if tuple(output.shape) != problem.out_shape:
-        raise ShapeError.of("out", f"have the result's shape {problem.out_shape}", tuple(output.shape), "make another")
+        raise ShapeError.of("out", f"have the result's shape {problem.out_shape}", tuple(output.shape), remedy)
     allowed = sorted({problem.dtype, problem.accumulator_dtype})
     if dtype_name(output) not in allowed:
-        raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), "make another")
+        raise DTypeError.of("out", f"be of type {' or '.join(allowed)}", dtype_name(output), remedy)
