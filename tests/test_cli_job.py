@@ -13,6 +13,7 @@ from command_line import Run
 from job_cases import kept
 
 import cqs
+from cqs.cli.files import MappedFiles
 
 pytestmark = pytest.mark.usefixtures("qkv")
 RUN = "run q.npy k.npy v.npy"
@@ -157,3 +158,13 @@ def test_a_result_whose_header_is_no_python_is_computed_again(cli: Run, tmp_path
     result.write_bytes(result.read_bytes().replace(b"}", b"|", 1))
     assert "is damaged" in " ".join(cli(f"{RUN} --job run.job -o b.npy")[2].split())
     assert cli(f"{RUN} --job run.job -o b.npy")[0] == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux dates a file by the first write to a saved page")
+def test_mapped_files_are_saved_so_that_later_writes_change_their_time(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    saved = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: saved.append(os.fstat(descriptor).st_ino))
+    MappedFiles([None, str(tmp_path / "q.npy")])
+    assert saved == [(tmp_path / "q.npy").stat().st_ino]
