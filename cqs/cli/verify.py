@@ -34,8 +34,8 @@ both sides of the borders of groups and around the edges of masks, and random
 ones. Give the masks, scores, --workers and --memory that it was computed with.
 The largest error may be twice that of the plain softmax formula in the inputs'
 precision, and 8 units in the last place more, in all, and of each number as a
-share of the values that it is made of. 16-bit outputs of 16-bit inputs are
-also compared with what rounding can do. Exit code 1: the result is not exact.
+share of the values that it is made of. 16-bit outputs are also compared with
+what rounding can do. Exit code 1: the result is not exact.
 
 A DUMP is one .safetensors file or .npz with the arrays q, k, v and out, and
 perhaps lse, which is then checked as well. So are dq, dk and dv, which need
