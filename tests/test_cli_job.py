@@ -144,6 +144,15 @@ def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatc
     assert sum(entry.get("cat") == "TaskDone" for entry in json.loads(Path("trace.json").read_text())) == 7
 
 
+def test_a_run_with_other_inputs_than_its_job_leaves_the_trace(cli: Run) -> None:
+    line = f"{RUN} --workers 7 --job run.job --trace trace.json --tasks"
+    assert cli(f"{line} 0")[0] == 0
+    before = Path("trace.json").read_bytes()
+    np.save("q.npy", np.load("q.npy") + 1)
+    assert cli(f"{line} 1")[0] == 2
+    assert Path("trace.json").read_bytes() == before
+
+
 def test_a_new_job_does_not_replace_the_trace_of_another_run(cli: Run, tmp_path: Path) -> None:
     assert cli(f"{RUN} -o a.npy --trace trace.json")[0] == 0
     (tmp_path / "run.job").mkdir()

@@ -231,3 +231,24 @@ def test_pytorch_misses_the_rule_in_16_bits_where_the_docs_say_so() -> None:
     grouped = torch.nn.functional.scaled_dot_product_attention(*leaves, enable_gqa=True)
     with pytest.raises(AssertionError, match=r"^d[kv] is off"):
         assert_exact_gradients(torch.autograd.grad(grouped, leaves, dout), dout, *inputs)
+
+
+def test_an_output_that_comes_from_subnormal_weights_of_float16_misses_the_rule() -> None:
+    q, k, v = np.ones((1, 1, 1), np.float16), np.zeros((1, 2, 1), np.float16), np.full((1, 2, 1), 1000, np.float16)
+    k[0, 0], v[0, 0] = 15, 0  # the other key has a weight of 3e-7
+    assert_exact(cqs.attention(q, k, v), q, k, v)
+    with pytest.raises(AssertionError, match="is off"):
+        assert_exact(attend(q, k, v, size=2)[0], q, k, v)
+
+
+def test_autograd_misses_the_rule_where_a_soft_cap_saturates() -> None:
+    torch = pytest.importorskip("torch")
+    dout, q, k, v = drawn(0, "float32", *[(1, 32, 8)] * 4)
+    q, k = q / 8 + 1.5, k / 8 + 1.5  # scores of about 6 times the cap
+    found = cqs.attention_backward(dout, q, k, v, *cqs.attention(q, k, v, softcap=1, return_lse=True), softcap=1)
+    assert_exact_gradients(found, dout, q, k, v, softcap=1)
+    leaves = [torch.tensor(x, requires_grad=True) for x in (q, k, v)]
+    out = torch.tanh(leaves[0] @ leaves[1].mT / 8**0.5).softmax(-1) @ leaves[2]
+    by_autograd = [x.numpy() for x in torch.autograd.grad(out, leaves, torch.tensor(dout))]
+    with pytest.raises(AssertionError, match=r"^d[qk] is off"):
+        assert_exact_gradients(by_autograd, dout, q, k, v, softcap=1)

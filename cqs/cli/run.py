@@ -1,6 +1,7 @@
 """`cqs run`: compute attention from files to a file."""
 
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
@@ -90,7 +91,7 @@ def command(args: Arguments) -> int:
     counts, outputs = Recorder(most=0), [targets[name] for name in ("out", "lse") if name in targets]
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
-        trace = files.enter_context(TraceFile(targets["trace"])) if "trace" in targets else None
+        trace = files.enter_context(_trace_file(targets["trace"])) if "trace" in targets else None
 
         def tell(event: Event) -> None:
             if isinstance(event, TaskDone):  # before its result is saved or merged
@@ -170,6 +171,24 @@ def _is_trace(path: str) -> bool:
         return False
     with open(path, "rb") as file:
         return b'"args":{"name":"cqs"}' in file.read(100)
+
+
+@contextmanager
+def _trace_file(target: Path) -> Iterator[Callable[[Event], None]]:
+    """Yield a listener that writes a trace. An earlier trace is kept until the first event: the run may be refused."""
+    zero, opening, opened = perf_counter(), threading.Lock(), list[TraceFile]()
+    with ExitStack() as stack:
+
+        def trace() -> TraceFile:
+            with opening:
+                if not opened:
+                    opened.append(stack.enter_context(TraceFile(target, zero)))
+            return opened[0]
+
+        if not target.exists():
+            trace()
+        yield lambda event: trace()(event)
+        trace()
 
 
 @contextmanager
