@@ -172,7 +172,7 @@ def test_threads_that_try_functions_leave_the_filters_of_warnings_as_they_were()
             mine.set()
             return other.wait(100)
 
-        return needed_calling(function, (), bool)
+        return needed_calling("mask", function, (), bool)
 
     before = list(warnings.filters)
     with ThreadPoolExecutor(2) as pool:  # the first to begin is the first to end

@@ -229,3 +229,11 @@ def test_changes_that_differ_between_heads_where_tasks_have_some_of_them() -> No
     assert plan.grain.kv_heads is not None
     assert plan.grain.kv_heads < 8
     assert_exact(cqs.attention(q, k, v, memory="6 MiB", mask=mask, **chosen), q, k, v, mask=mask, **chosen)
+
+
+@pytest.mark.parametrize("numbers", [{1: 30, 2: 10}, {30, 10}])
+def test_dictionaries_and_sets_are_no_sequences_of_numbers(numbers: Any) -> None:
+    with pytest.raises(OptionError, match="`slopes` must be numbers"):
+        ALiBi(numbers)
+    with pytest.raises(OptionError, match="`lengths` must be a sequence"):
+        cqs.masks.Documents(numbers)

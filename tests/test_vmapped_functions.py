@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 
 import cqs
@@ -18,8 +19,13 @@ G = torch.Generator().manual_seed(0)
 X = torch.randn(2, H, T, 8, generator=G)
 PLACES, TABLE = torch.randn(T, 3, generator=G), torch.randn(H, T, T, generator=G)
 INTERVALS = torch.tensor([[0, 17], [5, 17], [17, 40]])  # of the queries that see each image, as in Flamingo
+ENDS, FIFTH, IS_GLOBAL = torch.tensor([30, 17]), torch.tensor(5), torch.arange(T) % 7 == 0
 
 MASKS = {
+    "unequal to a tensor": lambda b, h, i, j: (j != ENDS[b]) & (j <= i),
+    "equal to a tensor": lambda b, h, i, j: (ENDS[b] == j) | (j <= i),
+    "unequal to a number in a tensor": lambda b, h, i, j: (i - j != FIFTH) & (j <= i),
+    "not both": lambda b, h, i, j: (~(IS_GLOBAL[j] & (j > i))).bool(),
     "interval": lambda b, h, i, j: (i >= INTERVALS[j // 14][0]) & (i < INTERVALS[j // 14][1]),
     "any": lambda b, h, i, j: ((i - j).abs() == torch.tensor([0, 1, 4])).any(),
     "row, then key": lambda b, h, i, j: (TABLE > 0)[h][i][j],
@@ -27,6 +33,7 @@ MASKS = {
     "not in the first head": lambda b, h, i, j: (h == 0) | ((PLACES[i] - PLACES[j]).norm() < 2),
 }
 SCORES = {
+    "unequal to a tensor": lambda s, b, h, i, j: s - 3.0 * (j != ENDS[b]),
     "dot": lambda s, b, h, i, j: s + torch.dot(PLACES[i], PLACES[j]),
     "norm": lambda s, b, h, i, j: s - torch.norm(PLACES[i] - PLACES[j]),
     "row, then key": lambda s, b, h, i, j: s + TABLE[h][i][j],
@@ -55,6 +62,12 @@ def test_scores(name: str) -> None:
     for attention in (cqs.attention, cqs.autograd.attention):
         out = attention(X, X, X, score_mod=SCORES[name], workers=3)
         torch.testing.assert_close(out, expected, atol=1e-5, rtol=1e-5)
+
+
+def test_scores_of_numpy_arrays_by_a_function_that_compares_with_a_tensor() -> None:
+    score_mod = SCORES["unequal to a tensor"]
+    out = cqs.attention(*[X.numpy()] * 3, score_mod=score_mod)
+    np.testing.assert_array_equal(out, cqs.attention(X, X, X, score_mod=score_mod).numpy())
 
 
 def test_gradients_of_what_they_use() -> None:
@@ -163,3 +176,21 @@ def test_an_index_after_a_slice() -> None:
     found = cqs.attention(x, x, x, score_mod=lambda s, b, h, i, j: s - (places[:, i] - places[:, j]).norm())
     due = cqs.attention(x, x, x, bias=-(places[:, :, None] - places[:, None]).norm(dim=0))
     torch.testing.assert_close(found, due, atol=1e-5, rtol=0)
+
+
+def test_a_function_of_arrays_that_compares_them_with_a_tensor_is_refused() -> None:
+    mask = cqs.masks.Predicate(lambda b, h, i, j: np.where(i > j, i, j).astype(int) != FIFTH)
+    with pytest.raises(OptionError, match="`mask` must use either NumPy or PyTorch"):
+        cqs.attention(X, X, X, mask=mask)
+
+
+def test_a_function_is_tried_again_when_its_parameters_are_no_longer_zeros() -> None:
+    gate = torch.zeros(T, 3)
+
+    def gated(score: Any, b: Any, h: Any, i: Any, j: Any) -> Any:
+        return score + (gate[i].softmax(0) * gate[j]).sum(-1)
+
+    cqs.attention(X, X, X, score_mod=gated)
+    gate.copy_(PLACES)
+    expected = cqs.attention(X, X, X, bias=gate.softmax(1) @ gate.T)
+    torch.testing.assert_close(cqs.attention(X, X, X, score_mod=gated), expected, atol=1e-5, rtol=1e-5)

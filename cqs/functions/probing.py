@@ -12,10 +12,12 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from array_api_compat import is_torch_array
 
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
+from cqs.functions.mixed_libraries import mixes_libraries
 from cqs.types import Booleans, Integers
 
 __all__ = ["checked_calling", "needed_calling", "refusing_sharded", "some_tokens"]
@@ -30,6 +32,7 @@ _SHARDED = "FSDPModule", "FullyShardedDataParallel"  # names of classes, whose p
 
 
 def needed_calling(
+    name: str,
     function: Callable[..., Any],
     arguments: Sequence[Any],
     is_right: Callable[[Any], bool],
@@ -38,17 +41,23 @@ def needed_calling(
     """Return the first way, from `least` on, in which a function can be called.
 
     It is called until a result is right. If none is, the answer is `least`, and its error is raised when it is used.
+    A function that would compare arrays with tensors gets tensors. If it fails with them, an `OptionError` is raised.
     """
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
-        for calling in least.and_later():
+        is_mixing = least is Calling.ARRAYS and mixes_libraries(function, arguments)
+        for calling in (Calling.TENSORS if is_mixing else least).and_later():
             try:
-                if is_right(calling.answer(function, arguments)):
+                answer = calling.answer(function, arguments)
+                if is_right(answer) and (is_torch_array(answer) or not is_mixing):
                     return calling
             except Exception as error:
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
-                    return least
+                    break
+    if is_mixing:
+        rule, got = "use either NumPy or PyTorch", "a function that compares an array with a tensor"
+        raise OptionError.of(name, rule, got, "convert what it uses, by `torch.as_tensor(x)` or `x.numpy()`")
     return least
 
 
@@ -159,7 +168,8 @@ def _check(
 ) -> None:
     """Check a function in one way of calling; see `checked_calling`.
 
-    It is not tried again if only arrays that it uses are others than before, as in each training step.
+    It is not tried again if only arrays that it uses are others than before, as in each training step, unless they
+    were constant: parameters that begin as zeros hide what the function does with them.
     """
     identity = _identity_of(function)
     if (identity, sizes, calling, has_vmap) in _TRIED:
@@ -189,6 +199,7 @@ def _check(
         rule = "answer for each pair of query and key alone"
         got = f"a function whose answer for query {pair[0]} and key {pair[1]} depends on other pairs"
         remedy = "it is called with blocks: reduce over axes of your own, as in `.sum(-1)`, and use `isin` for `in`"
+        remedy += "; it gets tensors, so its tables must be tensors" if calling.gives_tensors else ""
         raise OptionError.of(name, rule, got, remedy)
     if identity:
         if len(_TRIED) == _MOST_TRIED:
@@ -278,6 +289,16 @@ def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:
     used_values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     used_values += [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
     used_values = [x.item() if isinstance(x, np.generic) else x for x in used_values]
-    plain = [x for x in used_values if not (isinstance(x, ModuleType) or (hasattr(x, "dtype") and hasattr(x, "shape")))]
+    plain = [_flatness(x) if hasattr(x, "dtype") and hasattr(x, "shape") else x for x in used_values]
+    plain = [x for x in plain if not isinstance(x, ModuleType)]
     is_known = all(x is None or isinstance(x, bool | int | float | str) for x in plain)
     return (function.__code__, *plain) if is_known else ()
+
+
+def _flatness(x: Any) -> str:
+    """Return whether a few numbers from all over an array in main memory are zeros, otherwise equal, or different."""
+    with suppress(Exception):  # of arrays without numbers
+        if isinstance(x, np.ndarray) or (is_torch_array(x) and x.is_cpu):
+            some = x[(*(slice(None, None, n // 3 + 1) for n in x.shape), ...)].reshape(-1).tolist()
+            return "zeros" if not any(some) else "equal" if len(set(some)) == 1 else "different"
+    return "unknown"

@@ -169,11 +169,12 @@ class Predicate(PerHeadMask):
             gpus.append(seen.device if getattr(seen, "is_cuda", False) else None)
             return "bool" in dtypes[-1]
 
-        calling = needed_calling(self.function, sample, is_right)
+        calling = needed_calling("mask", self.function, sample, is_right)
         # a GPU takes a single token number from the host, but not a block of them
         device = gpus[-1] if calling.is_by_pair else None
         if device is not None:
-            calling = needed_calling(self.function, (0, 0, *_copies(sample[2:], device)), is_right, Calling.TENSORS)
+            on_device = 0, 0, *_copies(sample[2:], device)
+            calling = needed_calling("mask", self.function, on_device, is_right, Calling.TENSORS)
         uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
         lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 

@@ -1,6 +1,6 @@
 """Integers that may differ between batch entries: a single one, or nested tuples that broadcast to the batch."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Any, TypeAlias
 
@@ -55,6 +55,9 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
         except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
             rule, remedy = "be numbers that are known", "give them as NumPy's, or a traced array of bool as the mask"
             raise OptionError.of(name, rule, type(values).__name__, remedy) from None
+    if isinstance(values, Mapping | Set):
+        remedy = "give a list in the right order, as in `list(counts.values())`"
+        raise OptionError.of(name, "be a sequence", f"a {type(values).__name__}", remedy)
     if not isinstance(values, Iterable) or isinstance(values, str) or getattr(values, "ndim", 1) == 0:
         return None
     return values

@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -61,6 +61,8 @@ class ALiBi:
             got = "a tensor that requires one, or is transformed"
             raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
+            if isinstance(slopes, str | Mapping | Set):
+                raise TypeError
             # inside `jax.jit`, the elements of a known array would be traced
             numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_of_jax(slopes) else slopes))
         except (TypeError, ValueError):

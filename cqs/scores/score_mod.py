@@ -83,7 +83,7 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     scores, *tokens = made_up(like, problem)
     arguments = scores, 0, 0, *tokens
     least = Calling.TENSORS if of_tensors or is_tensor(like) else Calling.ARRAYS
-    calling = needed_calling(score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
+    calling = needed_calling("score_mod", score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
     try:
         new = calling.answer(score_mod, arguments) if calling.gives_tensors else None
         returns_tensors = is_tensor(of_head(called(calling), 0, 0, scores, *tokens))
