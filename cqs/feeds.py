@@ -13,6 +13,7 @@ from cqs.machine import has_threads
 from cqs.problem import bytes_of
 from cqs.schedule.task import PlannedRead, Read
 from cqs.sources import Source
+from cqs.sources.hdf5 import holds_hdf5_lock
 from cqs.types import Array
 
 __all__ = ["Direct", "Feed", "ReadAhead"]
@@ -101,8 +102,8 @@ class ReadAhead:
 
     @contextmanager
     def running(self) -> Iterator[Feed]:
-        """Run the reading thread inside the `with` block. Without threads, each group is read when it is requested."""
-        if not has_threads():
+        """Run the reading thread inside the `with` block. If no other thread can, this one reads on request."""
+        if not has_threads() or holds_hdf5_lock():
             yield self._direct
             return
         thread = threading.Thread(target=self._run, name="cqs-read", daemon=True)

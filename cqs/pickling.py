@@ -1,6 +1,8 @@
 """Pickling of values that hold arrays, without numbers that are repeated or that the receiver does not read."""
 
+import pickle
 from dataclasses import fields
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -40,6 +42,23 @@ class _Packed(NamedTuple):
         return needed_at(np.broadcast_to(array, self.whole), [place for place, _ in self.parts])
 
 
+class _Function(NamedTuple):
+    """A caller's function, which `multiprocessing` pickles as plain `pickle` does.
+
+    Otherwise PyTorch would move the function's tensors to shared memory, and free theirs. Queries, keys or values may
+    be views of it.
+    """
+
+    function: Any
+
+    def unpacked(self) -> Any:
+        """Return the function."""
+        return self.function
+
+
+ForkingPickler.register(_Function, lambda x: (pickle.loads, (pickle.dumps(x),)))
+
+
 def needed_at(array: npt.NDArray[Any], places: list[Place]) -> npt.NDArray[Any]:
     """Return a view of an array that `reduce_compactly` pickles with these places only. Others become 0."""
     view = array.view(_Needed)
@@ -53,6 +72,8 @@ def reduce_compactly(value: Any) -> tuple[Any, ...]:
 
 
 def _packed(x: Any) -> Any:
+    if callable(x):
+        return _Function(x)
     if not isinstance(x, np.ndarray):
         return x
     places = x.places if isinstance(x, _Needed) else None
@@ -67,5 +88,5 @@ def _packed(x: Any) -> Any:
 def _restored(cls: type, values: dict[str, Any]) -> Any:
     value: Any = object.__new__(cls)
     for name, x in values.items():
-        object.__setattr__(value, name, x.unpacked() if isinstance(x, _Packed) else x)
+        object.__setattr__(value, name, x.unpacked() if isinstance(x, _Packed | _Function) else x)
     return value

@@ -6,7 +6,7 @@ import os
 import pickle
 import shutil
 import threading
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,12 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.backend import HostDevice
+from cqs.engines import LocalEngine
 from cqs.errors import BackendError, DTypeError, OptionError, OutputError, ShapeError, SourceError
 from cqs.sources import SliceInput
+from cqs.sources.hdf5 import holds_hdf5_lock
+from cqs.sources.slices import SliceOutput
 
 h5py = pytest.importorskip("h5py")
 
@@ -275,3 +279,41 @@ def test_another_process_does_not_take_a_file_for_its_copy_in_memory(tmp_path: P
         sent = pickle.loads(pickle.dumps(SliceInput.of(file["x"], "k")))
     with pytest.raises(SourceError, match="open with the driver 'core'"):
         sent.read(None, 0, 50)
+
+
+@pytest.mark.parametrize(
+    "options", [{"engine": LocalEngine(3)}, {"memory": "4 MiB"}, {"devices": [HostDevice(), HostDevice()]}]
+)
+def test_calls_in_a_loop_over_a_group_do_not_wait_for_its_lock(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def in_this_thread(kind: type, name: str) -> None:
+        def method(*arguments: Any) -> Any:
+            assert holds_hdf5_lock(), "this would wait for ever"
+            return original(*arguments)
+
+        original = getattr(kind, name)
+        monkeypatch.setattr(kind, name, method)
+
+    in_this_thread(SliceInput, "read")
+    in_this_thread(SliceOutput, "write")
+    options = {**options, "is_causal": True, "workers": 7}
+    with h5py.File(tmp_path / "layers.h5", "w") as file:
+        file["layer/x"], file["layer/out"] = X, np.zeros_like(X)
+        for layer in file.values():
+            for x in (X, layer["x"]):
+                _, lse = cqs.attention(x, x, x, out=layer["out"], return_lse=True, **options)
+                np.testing.assert_allclose(layer["out"], EXPECTED, atol=1e-5)
+            if "devices" not in options:
+                cqs.attention_backward(x, x, x, x, layer["out"], lse, **options)
+                cqs.attention_map(x, x, **options)
+    assert not holds_hdf5_lock()
+
+
+def test_an_executor_is_refused_datasets_in_a_loop_over_a_group(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file, ThreadPoolExecutor(1) as pool:
+        file["x"] = X
+        for x in file.values():
+            cqs.attention(X, X, x[...], engine=pool)
+            with pytest.raises(OptionError, match=r"h5py holds its lock.*`list\(file.items\(\)\)`"):
+                cqs.attention(X, X, x, engine=pool)

@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
+from cqs.backend.modes import Modes
 from cqs.machine import WAIT, has_threads
 from cqs.schedule.scratch import LINE_BYTES
 
@@ -137,10 +138,11 @@ class Threads:
         helpers: list[_Helper] = []
         try:
             if n_helpers > 0:
+                modes = Modes.of_this_thread()
                 with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
                     for _ in range(n_helpers):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
-                        helpers.append(_Helper(lambda: self._help(queue, work)))
+                        helpers.append(_Helper(lambda: self._help(queue, work, modes)))
                         self._pool(n_threads).submit(helpers[-1].run)
             self._loop(queue, work)
             for helper in _started(helpers):
@@ -174,8 +176,8 @@ class Threads:
                 self._pools.append(ThreadPoolExecutor(n_threads, thread_name_prefix="cqs-compute"))
             return self._pools[-1]
 
-    def _help(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None]) -> None:
-        with limited_in_this_thread(), plain_arithmetic():
+    def _help(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None], modes: Modes) -> None:
+        with limited_in_this_thread(), plain_arithmetic(), modes.entered():
             self._loop(queue, work)
 
     def _loop(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None]) -> None:

@@ -21,6 +21,7 @@ from cqs.machine import has_threads
 from cqs.partial import Partial
 from cqs.schedule import Plan, Task
 from cqs.schedule.task import PlannedRead
+from cqs.sources.hdf5 import holds_hdf5_lock
 from cqs.types import DType
 from cqs.worker import TaskResult, Worker
 
@@ -55,10 +56,11 @@ class DeviceEngine:
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
         """Run tasks and pass on their results in the plan's order.
 
-        Results are in host memory, unless the plan keeps sums on the device. If this process cannot start threads, the
-        first device computes everything.
+        Results are in host memory, unless the plan keeps sums on the device. If this process cannot start threads, or
+        they might wait for this one inside a loop of h5py, the first device computes everything.
         """
-        devices = self.devices if has_threads() else self.devices[:1]
+        has_files = self.reads_ahead or plan.setting.output == "written"
+        devices = self.devices if has_threads() and not (has_files and holds_hdf5_lock()) else self.devices[:1]
         drawn = _Drawn(plan, range(len(plan)) if tasks is None else tasks, len(devices))
         if len(devices) == 1:
             self._run_on(devices[0], devices[0].name, drawn, worker, accept)

@@ -16,6 +16,7 @@ from time import perf_counter, time
 from typing import Any, NamedTuple, Protocol, TypedDict, cast
 
 from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
+from cqs.backend.modes import Modes
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
 from cqs.checks import whole_number
 from cqs.engines.turns import Accept, Turns
@@ -24,10 +25,13 @@ from cqs.feeds import Feed, ReadAhead
 from cqs.machine import available_cpus
 from cqs.schedule import Plan, Setting, Task
 from cqs.schedule.teams import stages
+from cqs.sources.hdf5 import holds_hdf5_lock, refuse_other_threads
 from cqs.types import Array
 from cqs.worker import TaskResult, Worker
 
 __all__ = ["Accept", "Engine", "ExecutorEngine", "LocalEngine", "as_engine", "concurrency"]
+
+_IMPORTED_BY = os.getpid()
 
 
 class Engine(Protocol):
@@ -76,7 +80,7 @@ class LocalEngine:
         """
         tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
         threads = self.threads if setting.is_advice else min(self.threads, max(setting.threads, setting.in_flight))
-        if setting.is_one_by_one and threads <= setting.threads:
+        if (setting.is_one_by_one and threads <= setting.threads) or holds_hdf5_lock():
             self._one_by_one(plan, worker, accept, tasks, threads)
             return
         in_flight = max(setting.in_flight, setting.in_flight * threads // setting.threads)  # more than planned for
@@ -172,6 +176,7 @@ class ExecutorEngine:
         After an error, tasks that have not begun are cancelled. Those of a `ThreadPoolExecutor` read the caller's own
         arrays, so they are also stopped, and waited for.
         """
+        refuse_other_threads(worker)
         pending: deque[Future[TaskResult]] = deque()
         emit, stop, caller = worker.emit, _LocalEvent(), _this_process()
         # a listener cannot be sent to another process, but events can be returned with the result
@@ -189,7 +194,7 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                run = partial(_run_on_own_threads, caller, stop, sent.for_task(task))
+                run = partial(_run_on_own_threads, caller, Modes.of_this_thread(), stop, sent.for_task(task))
                 with _pickling():  # Dask pickles here, other executors later
                     pending.append(self.executor.submit(run, task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
@@ -228,17 +233,17 @@ def _this_process() -> _Process:
 
 
 def _run_on_own_threads(
-    caller: _Process, stop: threading.Event, worker: Worker, task: Task, threads: int
+    caller: _Process, modes: Modes, stop: threading.Event, worker: Worker, task: Task, threads: int
 ) -> TaskResult:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
-    After a fork, it would wait for ever for threads that are gone; also later, when it pickles the result.
+    After a fork it gets one, or it would wait for ever for threads that are gone; also when it pickles the result.
     """
     here = _this_process()
     is_caller = (here.machine, here.pid) == (caller.machine, caller.pid)
     if not is_caller:
-        limit_torch(threads)
-    with stopped_by(stop):
+        limit_torch(threads if here.pid == _IMPORTED_BY else 1)
+    with stopped_by(stop), modes.entered():
         result = worker.run(task, threads)
     if is_caller or not result.events:
         return result

@@ -299,6 +299,7 @@ def _flatness(x: Any) -> str:
     """Return whether a few numbers from all over an array in main memory are zeros, otherwise equal, or different."""
     with suppress(Exception):  # of arrays without numbers
         if isinstance(x, np.ndarray) or (is_torch_array(x) and x.is_cpu):
-            some = x[(*(slice(None, None, n // 3 + 1) for n in x.shape), ...)].reshape(-1).tolist()
+            index: Any = (*(slice(None, None, n // 3 + 1) for n in x.shape), ...)
+            some = x[index].reshape(-1).tolist()
             return "zeros" if not any(some) else "equal" if len(set(some)) == 1 else "different"
     return "unknown"

@@ -137,6 +137,8 @@ class Predicate(PerHeadMask):
     _device: Any = field(default=None, kw_only=True, repr=False)  # of the token numbers, if that is a GPU
     _is_bound: bool = field(default=False, kw_only=True, repr=False)
 
+    __reduce__ = reduce_compactly
+
     def __post_init__(self) -> None:
         remedy = "as in `Predicate(lambda b, h, q_idx, k_idx: k_idx <= q_idx)`"
         if not callable(self.function):

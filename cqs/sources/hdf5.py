@@ -1,11 +1,14 @@
 """The files behind datasets of h5py: where they are, whether they have changed, and opening them in other processes."""
 
+import sys
 import threading
+from dataclasses import fields, is_dataclass
 from typing import Any
 
+from cqs.errors import OptionError
 from cqs.sources.files import Stamp
 
-__all__ = ["dataset_of", "file_of", "is_of_h5py", "reopened", "stamp_of"]
+__all__ = ["dataset_of", "file_of", "holds_hdf5_lock", "is_of_h5py", "refuse_other_threads", "reopened", "stamp_of"]
 
 _MOST_OPEN = 8
 _still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
@@ -26,6 +29,27 @@ def dataset_of(array: Any) -> Any:
 def is_of_h5py(array: Any) -> bool:
     """Whether an array has the numbers that its file has. Subclasses and wrappers of datasets may change them."""
     return type(array).__module__.startswith("h5py.")
+
+
+def holds_hdf5_lock() -> bool:
+    """Whether this thread holds the lock of h5py, so that no other can read or write a dataset.
+
+    It does in a loop over the `items` or `values` of a group, and in the function of `visit` or `visititems`.
+    """
+    return getattr(getattr(sys.modules.get("h5py._objects"), "phil", None), "_is_owned", bool)()
+
+
+def refuse_other_threads(worker: object) -> None:
+    """Raise an `OptionError` if a worker has a dataset that other threads would wait for, or its pickling."""
+    if holds_hdf5_lock() and _has_dataset(worker):
+        rule, got = "not be an executor while h5py holds its lock", "a call in a loop of `items`, `values` or `visit`"
+        raise OptionError.of("engine", rule, got, "collect the groups first, as in `list(file.items())`")
+
+
+def _has_dataset(x: Any) -> bool:
+    if is_dataclass(x):
+        return any(_has_dataset(getattr(x, field.name, None)) for field in fields(x))
+    return file_of(dataset_of(x)) is not None
 
 
 def stamp_of(array: Any) -> Stamp | None:

@@ -1,0 +1,39 @@
+"""Modes of PyTorch and JAX that apply to one thread, and that the threads which help it have to share."""
+
+import sys
+from contextlib import AbstractContextManager, ExitStack
+from importlib import import_module
+from typing import NamedTuple
+
+__all__ = ["Modes"]
+
+
+class Modes(NamedTuple):
+    """Modes of a thread.
+
+    Parameters
+    ----------
+    is_inference : bool
+        Whether it is in `torch.inference_mode`. Tensors that are made there cannot be changed outside.
+    has_x64 : bool or None
+        Whether JAX has float64, as in `jax.enable_x64`; else it would round a caller's scores. None without JAX.
+    """
+
+    is_inference: bool
+    has_x64: bool | None
+
+    @classmethod
+    def of_this_thread(cls) -> "Modes":
+        """Return the current modes. A library that another thread is still importing has none."""
+        is_inference = getattr(sys.modules.get("torch"), "is_inference_mode_enabled", bool)()
+        return cls(is_inference, getattr(getattr(sys.modules.get("jax"), "config", None), "jax_enable_x64", None))
+
+    def entered(self) -> AbstractContextManager[object]:
+        """Give this thread the modes inside a `with` block, for the libraries that are imported."""
+        own, stack = self.of_this_thread(), ExitStack()
+        if self.is_inference and not own.is_inference and "torch" in sys.modules:
+            stack.enter_context(import_module("torch").inference_mode())
+        if {self.has_x64, own.has_x64} == {False, True}:
+            home = import_module("jax" if hasattr(sys.modules["jax"], "enable_x64") else "jax.experimental")
+            stack.enter_context(home.enable_x64(self.has_x64))
+        return stack

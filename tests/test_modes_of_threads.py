@@ -1,0 +1,71 @@
+"""Threads and processes that help a call share its modes, and leave its tensors where they are."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from multiprocessing.reduction import ForkingPickler
+from typing import Any
+
+import numpy as np
+import pytest
+
+import cqs
+from cqs.engines import LocalEngine
+from cqs.masks import Predicate
+from cqs.scores import Scores
+
+X = np.random.default_rng(0).standard_normal((2, 600, 16))
+
+
+def test_inference_mode_of_pytorch() -> None:
+    torch = pytest.importorskip("torch")
+    x = torch.from_numpy(X)
+    attend = partial(cqs.attention, x, x, x, workers=31, kernel="blockwise", engine=LocalEngine(3))
+    expected = attend()
+    with torch.inference_mode():
+        assert torch.equal(attend(), expected)
+
+
+def test_float64_of_jax() -> None:
+    jax = pytest.importorskip("jax")
+    dtypes = set()
+
+    def converted(score: Any, *_: Any) -> Any:
+        dtypes.add(jax.numpy.asarray(score).dtype.name)
+        return score
+
+    with jax.enable_x64(True), ThreadPoolExecutor(2) as pool:
+        for engine in (LocalEngine(3), pool):
+            cqs.attention(X, X, X, workers=7, score_mod=converted, engine=engine)
+    assert dtypes == {"float64"}
+
+
+def looked_up(table: Any, *indices: Any) -> Any:
+    return table[indices[-1]]
+
+
+@pytest.mark.parametrize("holder", [Predicate, lambda function: Scores(score_mod=function)], ids=["mask", "score_mod"])
+def test_a_pool_does_not_move_tensors_of_functions_which_inputs_may_be_views_of(holder: Any) -> None:
+    table = pytest.importorskip("torch").arange(9)
+    address = table.data_ptr()
+    received = ForkingPickler.loads(ForkingPickler.dumps(holder(partial(looked_up, table))))
+    assert table.data_ptr() == address
+    assert (received.function if isinstance(received, Predicate) else received.score_mod)(7) == 7
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="fork is not to be relied on here")
+def test_a_forked_worker_with_several_threads_does_not_wait_for_those_of_pytorch() -> None:
+    pytest.importorskip("torch")
+    script = """
+import multiprocessing, signal, torch, cqs
+from concurrent.futures import ProcessPoolExecutor
+def capped(score, *_):
+    return torch.tanh(score)
+torch.set_num_threads(2)
+x = torch.randn(1, 1500, 8)
+(x @ x.mT).exp()
+with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), signal.alarm, (60,)) as pool:
+    cqs.attention(x, x, x, score_mod=capped, kernel="numpy", engine=cqs.engines.ExecutorEngine(pool, threads=2))
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
