@@ -12,12 +12,12 @@ import cqs.api
 from cqs.backend.arrays import is_of_jax
 from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
 from cqs.backward import attention_backward, sink_logits_backward
-from cqs.broadcasting import broadcasts
+from cqs.broadcasting import broadcasts, unexpanded
 from cqs.checks import refuse_ref, true_or_false
-from cqs.errors import BackendError, CQSError, OptionError, ShapeError, refuse_unknown
+from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.masks import And, Causal, Dense, Mask, Predicate
 from cqs.masks.algebra import operands_of
-from cqs.masks.arbitrary import is_traced
+from cqs.masks.arbitrary import is_traced, read_array
 from cqs.masks.conversion import as_mask
 from cqs.masks.samples import sample_of
 from cqs.problem import AttentionProblem
@@ -105,7 +105,7 @@ def attention(
     full = {"mask": (*heads, T, S), "bias": (*heads, T, S), "table": (*heads, T + S - 1), "sink_logits": heads}
     masks: dict[str, Array] = {}
     rule = _without_arrays(mask, masks)
-    if masks and not isinstance(mask, Mask) and is_causal is True:
+    if masks and not isinstance(mask, Mask) and isinstance(is_causal, bool | np.bool_) and is_causal:
         rule, is_causal = _Combined(And, (Causal(), rule)), False
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "strategy": strategy, "mask": rule,
@@ -124,7 +124,7 @@ def attention(
         fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
     _refuse_waiting(rule, (q, k, v))
     # copy NumPy arrays, so that later changes do not affect the traced function; `jax.numpy.array` may keep a view
-    arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(x)) for name, x in arrays.items()}
+    arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(_needed(name, x))) for name, x in arrays.items()}
     try:
         hash(fixed)
     except TypeError:  # an option is not hashable, such as a mask that contains an array
@@ -210,11 +210,18 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
 def _of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
     """Add leading axes of length 1 to an array, so that `jax.vmap` can map over it together with q, k and v."""
     refuse_ref(name, x)
+    if isinstance(x, np.ma.MaskedArray):
+        read_array(name, x)  # refuses it
     shape = (*[1] * (len(full) - x.ndim), *x.shape)
     if len(shape) != len(full) or not broadcasts(shape, full):
         remedy = "give an axis for each of these, or of length 1"
         raise ShapeError.of(name, f"broadcast to {full}", tuple(x.shape), remedy)
     return x.reshape(shape)
+
+
+def _needed(name: str, x: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Return a mask or bias with length 1 along the axes that it is broadcast over, and any other array as it is."""
+    return x if name in ("table", "sink_logits") else unexpanded(x)
 
 
 def _stand_in(x: Array) -> npt.NDArray[Any]:
@@ -253,6 +260,9 @@ def _new_differentiable(
         if _samples(options["mask"], problem) != samples:
             rule, got = "not change after it is traced", "a function that now has other results"
             raise OptionError.of("mask", rule, got, "keep a variable that it uses as a default value, `width=width`")
+        if problem.dtype == "float64" and operands[0].dtype != np.float64:
+            got, remedy = "float32 in JAX's callback", 'call `jax.config.update("jax_enable_x64", True)`'
+            raise DTypeError.of("q", "stay float64, which `jax.enable_x64` allows in one thread only", got, remedy)
         return function(options, n_axes, *operands)
 
     narrow, wide_output = (partial(checked, f) for f in (_output, _wide_output))

@@ -163,3 +163,12 @@ def test_offsets_before_the_data_are_refused(cli: Run, tmp_path: Path) -> None:
     header = json.dumps(dict.fromkeys("qkv", entry)).encode()
     (tmp_path / "x.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + bytes(32))
     assert_refused(cli("run x.safetensors -o out.npy"), "must be a complete .safetensors file")
+
+
+def test_arrays_that_are_not_checked_are_named(cli: Run, tmp_path: Path) -> None:
+    arrays = dumped(np.float32)
+    save(tmp_path / "dump.npz", arrays | {"dout": arrays["out"], "dQ": 0 * arrays["q"]})
+    assert json.loads(cli("verify dump.npz --causal --json")[1])["not_checked"] == ["dout", "dQ"]
+    assert "not checked dout, dQ" in " ".join(cli("verify dump.npz --causal")[1].split())
+    np.save(tmp_path / "lse.npy", arrays["lse"])
+    assert_refused(cli("verify dump.npz --causal --lse lse.npy"), "`--lse`", "has an lse")

@@ -273,3 +273,18 @@ def test_loads_of_very_many_blocks_of_heads_are_sampled(cli: Run) -> None:
     line = "plan --tokens 8192 --heads 32 --dim 64 --batch 64 --mask padding.npy --memory 8MiB --kernel numpy --json"
     loads = json.loads(cli(line)[1])["loads"]
     assert loads["n_counted"] < 100 < 5_000 < loads["n_tasks"] < 250_000  # all would take seconds
+
+
+def test_each_rate_says_where_it_comes_from(cli: Run) -> None:
+    line = "plan --tokens 999 --heads 1 --dim 8"
+    assert "1.00 TFLOP/s, as stated, and 9.3 GiB/s, typical" in " ".join(cli(f"{line} --rate 1T")[1].split())
+    assert_refused(cli(f"{line} --bandwidth 10Gb/s"), "`--bandwidth`", "in bytes")
+
+
+@pytest.mark.parametrize(("workers", "is_counted"), [(7, True), (600, False)])
+def test_estimated_traffic_is_marked(cli: Run, workers: int, is_counted: bool) -> None:
+    line = f"plan --tokens 6000 --heads 1 --dim 8 --causal --workers {workers}"
+    assert ("bytes read about" in " ".join(cli(line)[1].split())) is not is_counted
+    assert (
+        json.loads(cli(f"{line} --json")[1])["comparison"]["strategies"]["cqs"]["traffic"]["is_counted"] is is_counted
+    )

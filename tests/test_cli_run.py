@@ -317,3 +317,9 @@ def test_run_does_not_write_into_an_input(cli: Run, qkv: Any) -> None:
     assert_refused(
         cli("run q.zarr k.npy v.npy -o out.npy --trace q.zarr/zarr.json --force"), "not be one of the inputs"
     )
+
+
+def test_nothing_is_written_into_a_zarr_input_of_any_name(cli: Run, qkv: Any, tmp_path: Path) -> None:
+    zarr.create_array(tmp_path / "queries", data=qkv[0])
+    result = cli("run queries k.npy v.npy -o out.npy --force --trace queries/zarr.json")
+    assert_refused(result, "`--trace`", "not be one of the inputs")

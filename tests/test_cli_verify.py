@@ -166,3 +166,9 @@ def test_an_error_beyond_float64_is_null_in_json(cli: Run, qkv: Any) -> None:
     np.savez("dump.npz", q=q, k=k, v=v, out=np.full((4, 300, 24), 1e300))  # as in memory that was never written
     code, text, _ = cli("verify dump.npz --json")
     assert (code, json.loads(text)["error"], json.loads(text)["ulps"]) == (1, 1e300, None)
+
+
+def test_verify_takes_the_options_of_the_run_between_its_files(cli: Run, qkv: Any) -> None:
+    options = "--causal --memory 2MiB --kernel numpy --threads 1"
+    assert cli(f"run q.npy k.npy v.npy -o out.npy {options}")[0] == 0
+    assert cli(f"verify q.npy k.npy v.npy {options} out.npy")[0] == 0

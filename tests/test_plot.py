@@ -370,3 +370,22 @@ def test_ticks_at_small_numbers_are_not_rounded() -> None:
 def test_nan_does_not_change_the_scale_of_a_heatmap() -> None:
     weights = np.array([[1e-5, 2e-5], [np.nan, np.nan]])
     assert plot.attention_heatmap(weights, 2, 2).images[0].norm.vmax == 2e-5
+
+
+def test_narrow_ranges_have_labels_with_units() -> None:
+    ax = plot.time_against_tokens({"a": ([1100, 1500, 2000], [2e-3, 4e-3, 8e-3])})
+    for axis, unit in ((ax.xaxis, "0"), (ax.yaxis, "ms")):
+        low, high = axis.get_view_interval()
+        texts = [x.get_text() for x in axis.get_ticklabels() if low <= x.get_position()[axis is ax.yaxis] <= high]
+        assert len(set(texts)) == len(texts) >= 2
+        assert all(text.endswith(unit) for text in texts)
+
+
+def test_small_loads_fill_their_axes() -> None:
+    assert plot.load_bars([0.001, 0.002, 0.003]).get_ylim()[1] < 0.005
+
+
+def test_a_heatmap_shows_a_key_beside_nan() -> None:
+    weights = np.full((4, 2000), 1e-4)
+    weights[:, 1000], weights[:, 1001] = np.nan, 1
+    assert plot.attention_heatmap(weights, 4, 2000).images[0].get_array().max() == 1

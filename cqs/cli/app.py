@@ -86,6 +86,8 @@ def _parsed(parser: _Parser, parsers: dict[str, _Parser], argv: Sequence[str]) -
         meant = near(argv[0], parsers) or f"; there are {', '.join(parsers)}"
         raise OptionError(f"`{argv[0]}` is not a command{meant}")
     args, unknown = parser.parse_known_args(argv)
+    while unknown and hasattr(args, "files") and os.path.exists(unknown[0]):  # `argparse` stops at the first option
+        args.files.append(unknown.pop(0))
     if unknown:
         command = parsers.get(args.name or "", parser)
         options = re.findall(r"--[a-z][\w-]*", command.format_help())

@@ -52,14 +52,15 @@ def comparison_table(
 def _cells(plan: Plan, rates: Rates) -> dict[str, str]:
     p, t = plan.problem, plan.traffic
     cover = "" if plan.base is None or plan.workers == 1 else f", each with {len(plan.base)} groups"
+    about = "" if plan.is_counted else "about "
     return {
         "W": f"{plan.workers:,}{cover}",
         "tasks": f"{len(plan):,}",
         "bytes held": f"{format_bytes(plan.projected_bytes)} at most",
-        "bytes read": format_bytes(t.read),
-        "bytes spilled": format_bytes(t.spilled),
+        "bytes read": about + format_bytes(t.read),
+        "bytes spilled": about + format_bytes(t.spilled),
         "bytes written": format_bytes(t.written),
-        "bytes moved": format_bytes(t.moved),
+        "bytes moved": about + format_bytes(t.moved),
         "work": f"{format_count(p.flops(p.n_pairs))}FLOP",
         "predicted time": format_seconds(plan.seconds(rates)),
     }
@@ -96,7 +97,7 @@ def comparison_json(by_strategy: Mapping[str, Plan | CQSError], picked: Plan, ra
             "n_tasks": len(plan),
             "projected_bytes": plan.projected_bytes,
             "footprint": asdict(plan.footprint),
-            "traffic": asdict(plan.traffic) | {"moved": plan.traffic.moved},
+            "traffic": asdict(plan.traffic) | {"moved": plan.traffic.moved, "is_counted": plan.is_counted},
             "flop": p.flops(p.n_pairs),
             "seconds": plan.seconds(rates),
         }

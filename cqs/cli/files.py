@@ -58,11 +58,16 @@ def inputs_of(paths: Sequence[str]) -> tuple[FileInput, ...]:
         return tuple(map(input_of, paths))
     if len(paths) != 1:
         raise OptionError.of("FILE", "be q.npy k.npy v.npy, or one inputs.npz", f"{len(paths)} files", "give 1 or 3")
-    return tuple(read_archive(paths[0], ("q", "k", "v")).values())
+    return tuple(read_archive(paths[0], ("q", "k", "v"))[0].values())
 
 
-def read_archive(path: str, needed: Sequence[str], optional: Sequence[str] = ()) -> dict[str, npt.NDArray[Any]]:
-    """Return arrays of an archive by their names, in the order given. An .npz is loaded, a .safetensors file mapped."""
+def read_archive(
+    path: str, needed: Sequence[str], optional: Sequence[str] = ()
+) -> tuple[dict[str, npt.NDArray[Any]], list[str]]:
+    """Return arrays of an archive by their names, in the order given, and the names of all its arrays.
+
+    An .npz is loaded, and a .safetensors file is mapped.
+    """
     if os.path.isdir(path) or not _is_archive(path):
         rule = f"be an .npz archive or a .safetensors file with {_listed(needed)}, if it is the only input"
         raise OptionError.of(path, rule, "another kind of file", "or give each as a .npy or Zarr file")
@@ -71,7 +76,7 @@ def read_archive(path: str, needed: Sequence[str], optional: Sequence[str] = ())
     if not set(needed) <= set(arrays):
         remedy = "give them these names, as in `np.savez(path, q=q, k=k, v=v)`"
         raise OptionError.of(path, f"hold the arrays {_listed(needed)}", shortened(", ".join(names)) or "none", remedy)
-    return arrays
+    return arrays, names
 
 
 def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, npt.NDArray[Any]]]:
@@ -191,8 +196,12 @@ def check_output(option: str, path: str, inputs: Sequence[str], force: bool, kin
     """
     target = output_path(option, path, kinds)
     for written in (target, unfinished_of(target)):
-        if any(is_in(x, written) or (x.suffix == ".zarr" and is_in(written, x)) for x in map(Path, inputs)):
+        if any(is_in(x, written) or (_is_zarr(x) and is_in(written, x)) for x in map(Path, inputs)):
             raise OptionError.of(option, "not be one of the inputs", str(written), "write to another file")
     if target.exists() and not force:
         raise OptionError.of(option, "not exist yet", path, "give --force to replace it")
     return target
+
+
+def _is_zarr(path: Path) -> bool:
+    return any((path / name).is_file() for name in ("zarr.json", ".zarray"))

@@ -7,6 +7,7 @@ from typing import Any
 
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
+from cqs.kernels import KERNELS
 
 __all__ = [
     "Arguments", "Parsers", "add_command", "add_common", "engine_of", "numbers", "path", "rate", "real", "signed",
@@ -130,6 +131,7 @@ _COMMON: dict[str, dict[str, Any]] = {
         "metavar": "BYTES",
         "help": "most memory to use beyond inputs in memory, such as 256MiB; by default no limit",
     },
+    "kernel": {"default": "auto", "metavar": "NAME", "help": f"auto (default), {', '.join(KERNELS)}"},
     "backend": {"metavar": "NAME", "help": "numpy (default) or cupy (GPU)"},
     "devices": {"type": numbers, "metavar": "N,N...", "help": "which GPUs, such as 0,1; by default the first"},
     "threads": {"type": whole, "metavar": "N", "help": "threads to compute on; by default one a CPU"},

@@ -1,5 +1,6 @@
 """`cqs plan`: show what a run would do."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -14,7 +15,6 @@ from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_
 from cqs.cli.summary import plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_columns, print_json, print_table, print_text
 from cqs.errors import OptionError
-from cqs.kernels import KERNELS
 from cqs.schedule import Plan, Rates, Setting
 from cqs.sources import NOWHERE, ShapeInput
 from cqs.units import format_bytes, format_count, parse_bytes
@@ -27,13 +27,14 @@ Both strategies are shown side by side: what each would hold, move and compute,
 and how long it would take at rates that are stated, measured or typical. Bare
 shapes stand for arrays in memory, the output too, or with --memory for files.
 The output of files is taken to be a .npy file. Other options of `cqs run` do
-not change the plan.
+not change the plan. Its JSON does not hold the numbers of a --mask file, so
+`cqs.Plan.from_json` reads it only without one.
 
 examples:
   cqs plan --tokens 4096 --heads 8 --dim 64 --workers 31
   cqs plan --tokens 1e9 --heads 8 --dim 64 --memory 8GiB --rate 50T --bandwidth 5GB
   cqs plan --tokens 1e6 --heads 32 --kv-heads 8 --dim 128 --dtype bfloat16 --causal
-  cqs plan q.npy k.npy v.npy --json > plan.json        (`cqs.Plan.from_json` reads it)
+  cqs plan q.npy k.npy v.npy --json > plan.json
 """
 _SHAPE = ("tokens", "heads", "dim", "kv_heads", "value_dim", "key_tokens", "batch", "dtype")
 
@@ -51,9 +52,7 @@ def add_parser(parsers: Parsers) -> None:
     shape.add_argument("--key-tokens", type=whole, metavar="S", help="keys and values; by default T")
     shape.add_argument("--batch", type=whole, nargs="+", metavar="B", help="batch dimensions; by default none")
     shape.add_argument("--dtype", metavar="NAME", help="float16, bfloat16, float32 (default) or float64")
-    add_common(parser, "memory", "workers", "strategy")
-    parser.add_argument("--kernel", default="auto", metavar="NAME", help=f"auto (default), {', '.join(KERNELS)}")
-    add_common(parser, "threads", "backend", "devices", "job")
+    add_common(parser, "memory", "workers", "strategy", "kernel", "threads", "backend", "devices", "job")
     parser.add_argument("--lse", action="store_true", help="as if the log-sum-exp were written, which is held then")
     speed = parser.add_argument_group("rates, for predicted times")
     speed.add_argument(
@@ -118,6 +117,8 @@ def _rates(args: Arguments, setting: Setting) -> Rates:
     if args.rate is not None:
         rates = replace(rates, flops=args.rate)
     if args.bandwidth is not None:
+        if re.search(r"[KMGT]i?b", args.bandwidth):
+            raise OptionError.of("--bandwidth", "be in bytes", args.bandwidth, "of bits, give an eighth, as in 1.25GB")
         rates = replace(rates, bytes=parse_bytes("--bandwidth", args.bandwidth.removesuffix("/s")))
     if rates.bytes <= 0:
         raise OptionError.of("--bandwidth", "be more than 0", args.bandwidth, "leave it out for a typical one")
@@ -135,10 +136,11 @@ def _why_not_tiles(args: Arguments, plan: Plan) -> str:
 
 def _describe(args: Arguments, rates: Rates) -> str:
     """Return the rates that the predicted times assume, in words."""
-    basis = "measured here" if args.measure else "typical; see --measure, --rate and --bandwidth"
-    if args.rate is not None and args.bandwidth is not None:
-        basis = "as stated"
-    return f"at {format_count(rates.flops)}FLOP/s and {format_bytes(rates.bytes)}/s, {basis}"
+    other = "measured here" if args.measure else "typical"
+    of_rate, of_bandwidth = (other if given is None else "as stated" for given in (args.rate, args.bandwidth))
+    first = f"{format_count(rates.flops)}FLOP/s" + ("" if of_rate == of_bandwidth else f", {of_rate},")
+    hint = "; see --measure, --rate and --bandwidth" if "typical" in (of_rate, of_bandwidth) else ""
+    return f"at {first} and {format_bytes(rates.bytes)}/s, {of_bandwidth}{hint}"
 
 
 def _shapes(args: Arguments) -> tuple[tuple[int, ...], ...]:

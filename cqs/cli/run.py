@@ -25,7 +25,6 @@ from cqs.cli.terminal import print_json, print_table
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
 from cqs.jobs.directory import MANIFEST
-from cqs.kernels import KERNELS
 from cqs.progress import run_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE, NpyOutput
@@ -63,9 +62,7 @@ def add_parser(parsers: Parsers) -> None:
     parser.add_argument("files", nargs="+", type=path, metavar="FILE", help="q, k and v, or one .npz or .safetensors")
     parser.add_argument("-o", "--out", type=path, metavar="OUT", help="where the output goes: .npy or .zarr")
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="where the log-sum-exp of each query is written")
-    add_common(parser, "memory", "workers", "strategy")
-    parser.add_argument("--kernel", default="auto", metavar="NAME", help=f"auto (default), {', '.join(KERNELS)}")
-    add_common(parser, "threads", "backend", "devices", "job")
+    add_common(parser, "memory", "workers", "strategy", "kernel", "threads", "backend", "devices", "job")
     parser.add_argument(
         "--tasks", type=tasks, metavar="TASKS", help="compute only these tasks, for --job: 0,5 or as a slice, 3::8"
     )

@@ -13,14 +13,14 @@ from typing import Any
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
 from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
-from cqs.cli.options import Arguments, Parsers, add_command, add_common, path, whole
+from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, whole
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
 from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE
-from cqs.units import format_seconds
+from cqs.units import format_seconds, shortened
 from cqs.verify import Verification, verify_gradients, verify_rows
 
 __all__ = ["add_parser", "command", "error_rows", "verdict", "verification_json"]
@@ -31,7 +31,7 @@ _EPILOG = """\
 Some rows of every head are computed again in float64, straight from the files
 and a little at a time, whatever wrote the output: the first, the last, those on
 both sides of the borders of groups and around the edges of masks, and random
-ones. Give the masks, scores, --workers and --memory that it was computed with.
+ones. Give the masks, scores and other options that it was computed with.
 The largest error may be twice that of the plain softmax formula in the inputs'
 precision, and 8 units in the last place more, in all, and of each number as a
 share of the values that it is made of. 16-bit outputs are also compared with
@@ -64,15 +64,18 @@ def add_parser(parsers: Parsers) -> None:
         "--tokens-first", action="store_true", help="arrays are (..., tokens, heads, width), but for lse"
     )
     parser.add_argument("--seed", type=whole, default=0, metavar="N", help="which rows are drawn (default 0)")
-    add_common(parser, "memory", "workers", "strategy", "json")
+    add_common(parser, "json")
+    of_run = parser.add_argument_group("options of the run, which only tell where its borders were")
+    of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes up to 130 MiB in any case")
+    add_common(of_run, "workers", "strategy", "kernel", "threads")
     add_choices(parser)
-    parser.set_defaults(command=command)
+    parser.set_defaults(command=command, backend=None, devices=None)
 
 
 def command(args: Arguments) -> int:
     """Run the command."""
     output = args.files[-1]
-    arrays = _arrays(args)
+    arrays, unused = _arrays(args)
     plan, choice = _plan(args, [arrays[name] for name in "qkv"], output)
     started = perf_counter()
     with progress_bar("checking heads", plan.problem.n_batch_heads) as report:
@@ -81,12 +84,13 @@ def command(args: Arguments) -> int:
     passed, in_words = all((of_out, *gradients.values())), verdict(of_out, **gradients)
     if args.json:
         of_gradients = {name: verification_json(found) for name, found in gradients.items()}
-        totals = {"passed": passed, "n_rows_in_all": n_rows, "seconds": seconds}
+        totals = {"passed": passed, "n_rows_in_all": n_rows, "not_checked": unused, "seconds": seconds}
         print_json(verification_json(of_out) | of_gradients | totals)
         if not passed:
             print(f"cqs: {output}: {in_words}", file=sys.stderr)
     else:
         rows = [("checked", f"{of_out.n_rows:,} of {n_rows:,} rows, in float64, {format_seconds(seconds)}")]
+        rows += [("not checked", f"{shortened(', '.join(unused))}; `--help` has the names that are")] if unused else []
         rows += error_rows(of_out)
         rows += [(f"{name}, {what}", text) for name, found in gradients.items() for what, text in error_rows(found)]
         print_table(f"cqs verify {output}", rows)
@@ -103,8 +107,8 @@ def _verified(arrays: dict[str, Any], **options: Any) -> tuple[Verification, dic
     return found.out, {name: getattr(found, name) for name in _GRADIENTS}
 
 
-def _arrays(args: Arguments) -> dict[str, Any]:
-    """Return q, k, v, out, and perhaps lse and the arrays of a backward pass, by these names."""
+def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
+    """Return q, k, v, out, and perhaps lse and the arrays of a backward pass, by these names; and a dump's others."""
     *paths, output = args.files
     if len(paths) not in (0, 1, 3):
         rule = "be q.npy k.npy v.npy out.npy, or inputs.npz out.npy, or one archive with all four"
@@ -112,20 +116,25 @@ def _arrays(args: Arguments) -> dict[str, Any]:
     refuse_unfinished(output)
     refuse_missing(paths, output)
     names = "q", "k", "v", "out"
+    arrays: dict[str, Any]
+    dumped: list[str] = []
     if paths:
         arrays = dict(zip(names, (*inputs_of(paths), input_of(output)), strict=True))
     else:
-        arrays = {**read_archive(output, names, optional=["lse", "dout", *_GRADIENTS])}
+        arrays, dumped = read_archive(output, names, optional=["lse", "dout", *_GRADIENTS])
     if any(os.path.samefile(output, path) for path in paths):
         raise OptionError.of("OUT", "be another file than the inputs", output, "give what `cqs run` wrote, last")
     if args.lse is not None:
+        if "lse" in arrays:
+            raise OptionError.of("--lse", f"be left out, since {output} has an lse", args.lse, "only one is checked")
         arrays["lse"] = read_array("--lse", args.lse)
     if arrays.keys().isdisjoint(_GRADIENTS):
         arrays.pop("dout", None)
     elif missing := [name for name in (*_GRADIENTS, "dout", "lse") if name not in arrays]:
         rule, got = "hold dq, dk, dv, dout and lse if it holds a gradient", f"no {', '.join(missing)}"
         raise OptionError.of(output, rule, got, "add what is missing, or leave the gradients out")
-    return {name: _heads_first(name, x) if args.tokens_first and name != "lse" else x for name, x in arrays.items()}
+    arrays = {name: _heads_first(name, x) if args.tokens_first and name != "lse" else x for name, x in arrays.items()}
+    return arrays, [name for name in dumped if name not in arrays]
 
 
 def _heads_first(name: str, x: FileInput) -> FileInput:
@@ -151,7 +160,8 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     q, k, v = inputs
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
-    plan_of = partial(cqs.plan, q, k, v, **choice, workers=args.workers, memory=args.memory, strategy=args.strategy)
+    of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel")}
+    plan_of = partial(cqs.plan, q, k, v, **choice, **of_run, engine=engine_of(args))
     # the output itself cannot be `out`, which would have to be writable
     if not os.path.isdir(output):
         return plan_of(out=NOWHERE), choice  # which is planned like a .npy file

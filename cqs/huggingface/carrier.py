@@ -36,7 +36,7 @@ class MaskCarrier(torch.Tensor):
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
                 return result
         is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
-        if is_in_place and args and isinstance(args[0], cls):
+        if (is_in_place or (kwargs or {}).get("inplace")) and args and isinstance(args[0], cls):
             args[0].cqs_keep()
         masks = {id(x): x for x in tree_leaves((args, kwargs)) if isinstance(x, cls)}
         numbers = {n: mask.cqs_numbers() for n, mask in masks.items()}

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy.typing as npt
 
-from cqs.plot.style import KINDS, axes
+from cqs.plot.style import KINDS, axes, pyplot
 from cqs.units import format_bytes, format_count, format_seconds
 
 __all__ = ["memory_against_tokens", "time_against_tokens"]
@@ -68,9 +68,18 @@ def _draw(series: Series, label: str, write: Callable[[float], str], ax: Any, ba
         ax.plot(n_tokens, values, color=colour, marker=marker, ms=5, lw=1.5, label=name)
     ax.set_xscale("log", base=2)
     ax.set_yscale("log", base=base)
-    ax.xaxis.set_major_formatter(lambda n, _: f"{n:,.0f}" if n < 1e6 else format_count(n))
-    ax.yaxis.set_major_formatter(lambda value, _: write(value))
+    _label(ax.xaxis, lambda n: f"{n:,.0f}" if n < 1e6 else format_count(n))
+    _label(ax.yaxis, write)
     ax.set(xlabel="tokens", ylabel=label)
     ax.grid(color="0.9", lw=0.6)
     ax.legend()
     return ax
+
+
+def _label(axis: Any, write: Callable[[float], str]) -> None:
+    """Label the powers of the base on a logarithmic axis, or round numbers if it spans fewer than two of them."""
+    ticker, (low, high) = pyplot().matplotlib.ticker, axis.get_view_interval()
+    if sum(low <= tick <= high for tick in axis.get_majorticklocs()) < 2:
+        axis.set_major_locator(ticker.MaxNLocator(5))
+    axis.set_major_formatter(lambda value, _: write(value))
+    axis.set_minor_formatter(ticker.NullFormatter())

@@ -49,7 +49,7 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
     finer = 1 if saved == "figure" else max(saved / ax.figure.dpi, 1)
     for axis, n_pixels in enumerate(ax.get_window_extent().size[::-1] * finer * _OF_PIXELS):
         step = ceil(weights.shape[axis] / max(n_pixels, 1))
-        weights = np.maximum.reduceat(weights, np.arange(0, weights.shape[axis], step), axis)
+        weights = np.fmax.reduceat(weights, np.arange(0, weights.shape[axis], step), axis)
     most = weights.max(initial=0, where=np.isfinite(weights)) or 1.0
     colours = plt.colormaps["viridis"].with_extremes(bad=EMPTY)
     image = ax.imshow(

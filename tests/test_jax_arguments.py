@@ -1,0 +1,50 @@
+"""Arguments of `cqs.jax.attention` that are of NumPy, and float64 that only one thread allows."""
+
+import tracemalloc
+from typing import Any
+
+import numpy as np
+import pytest
+
+import cqs
+from cqs.errors import BackendError
+
+jax = pytest.importorskip("jax")
+
+X = np.random.default_rng(0).standard_normal((2, 6, 8), np.float32)
+LATER = np.triu(np.ones((6, 6), bool), 1)
+
+
+def attend(x: Any = X, **options: Any) -> Any:
+    return cqs.jax.attention(*[jax.numpy.asarray(x)] * 3, **options)
+
+
+@pytest.mark.parametrize(("name", "dtype"), [("mask", bool), ("bias", np.float32)])
+def test_masked_arrays_are_refused(name: str, dtype: type) -> None:
+    with pytest.raises(BackendError, match=f"`{name}` must be an array without a mask of its own"):
+        attend(**{name: np.ma.masked_array(np.ones((6, 6), dtype), LATER)})
+
+
+def test_a_truth_value_of_numpy_is_joined_to_an_array() -> None:
+    out = attend(mask=np.ones((6, 6), bool), is_causal=np.True_)
+    np.testing.assert_allclose(out, cqs.attention(X, X, X, mask=~LATER), atol=1e-6)
+
+
+def test_a_broadcast_bias_is_not_expanded() -> None:
+    x, row = np.ones((1, 2048, 8), np.float32), np.arange(2048, dtype=np.float32)
+    attend(x, bias=row[None]).block_until_ready()
+    tracemalloc.start()
+    try:
+        attend(x, bias=np.broadcast_to(row, (2048, 2048))).block_until_ready()
+        assert tracemalloc.get_traced_memory()[1] < 4 * 2048**2
+    finally:
+        tracemalloc.stop()
+
+
+def test_float64_that_a_callback_gets_as_float32_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_another_thread(function: Any, result_types: Any, *arrays: Any, **_: Any) -> Any:
+        return function(*jax.tree.map(lambda x: np.zeros(x.shape, np.float32), arrays))
+
+    monkeypatch.setattr(jax, "pure_callback", on_another_thread)
+    with jax.enable_x64(True), pytest.raises(cqs.errors.DTypeError, match=r"jax\.config\.update"):
+        attend(X[:, :5].astype(np.float64))
