@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ from cqs.units import format_bytes, parse_bytes
 
 __all__ = ["Call", "abandoned_on_error", "check_memory", "prepare_call"]
 
-_LARGE = 1 << 30  # bytes of q, k and v; calls with less, and less than an eighth of the memory, are not checked
+_LARGE = 1 << 30  # bytes of inputs and output; calls with less, and less than an eighth of the memory, are not checked
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -170,7 +171,7 @@ def _begun(
     if job is not None:
         _check_keeping(job, place.engine, out)
     if is_run and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
-        check_memory(plan.problem, place.memory, lambda: plan.projected_bytes)
+        check_memory(plan.problem, place.memory, lambda: plan.projected_bytes, plan.setting.kernel == "reference")
     if job is None or not is_run:
         return place, plan, job, chosen
     job = replace(job, source=place.source).begin(plan)
@@ -178,15 +179,20 @@ def _begun(
     return place, plan, job, chosen_tasks(tasks, len(plan))
 
 
-def check_memory(p: AttentionProblem, budget: int | None, projected: Callable[[], int]) -> None:
+def check_memory(
+    p: AttentionProblem, budget: int | None, projected: Callable[[], int], holds_scores: bool = False
+) -> None:
     """Refuse a call that would need more memory than there is. The system might end the process."""
     total = total_memory()
     if total is None or (budget is not None and budget <= total):
         return
-    if p.input_bytes(p.n_queries, p.n_keys) < min(_LARGE, total // 8) or projected() <= total:
+    out_bytes = prod(p.out_shape) * p.itemsize
+    is_small = p.input_bytes(p.n_queries, p.n_keys) + out_bytes < min(_LARGE, total // 8) and not holds_scores
+    if is_small or projected() <= total:
         return
     rule = f"be {'given' if budget is None else 'smaller'}, since this call needs up to {format_bytes(projected())}"
     remedy = f"this machine or container has {format_bytes(total)}: write `memory='{format_bytes(total // 2)}'`, say"
+    remedy += "; results that do not fit have to go to files" if out_bytes > total // 4 else ""
     raise BudgetError.of("memory", rule, "None" if budget is None else format_bytes(budget), remedy)
 
 

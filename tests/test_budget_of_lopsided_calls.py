@@ -99,3 +99,30 @@ def test_a_soft_cap_needs_no_shares_of_single_heads() -> None:
     with plans() as chosen:
         backward(ones(8, 512, 64), ones(8, 8192, 64), softcap=30.0, workers=1)(memory="50 MiB", engine=LocalEngine(2))
     assert chosen[0].n_tasks == 1
+
+
+def test_few_queries_keep_their_threads_under_a_budget_that_has_room() -> None:
+    plan = partial(cqs.plan, (8, 1, 128), *[(1, 10**6, 128)] * 2, engine=LocalEngine(8), kernel="numpy")
+    usual = plan()
+    assert plan(memory=usual.projected_bytes).setting.in_flight == usual.setting.in_flight == 8
+    assert plan(memory=usual.projected_bytes // 4).projected_bytes <= usual.projected_bytes // 4
+
+
+def test_planning_holds_no_list_of_the_rows_of_its_candidates() -> None:
+    plan = partial(cqs.plan, mask=cqs.masks.SlidingWindow(64), memory="4 MiB", out=cqs.sources.NOWHERE)
+    plan(*[(1, 10**4, 64)] * 3)  # imports
+    tracemalloc.start()
+    try:
+        plan(*[(1, 10**7, 64)] * 3)
+        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_small_inputs_are_refused_if_the_output_or_the_scores_do_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 128 << 20)
+    q, k, v = (np.ones(shape, np.float32) for shape in ((1, 500_000, 2), (1, 16, 2), (1, 16, 256)))
+    with pytest.raises(BudgetError, match=r"`memory` must be given.*have to go to files"):
+        cqs.attention(q, k, v)
+    with pytest.raises(BudgetError, match="`memory` must be given"):
+        cqs.attention(*[q[:, :8000]] * 3, kernel="reference")

@@ -149,9 +149,11 @@ class Scheduler:
         memory = parse_bytes("memory", self.memory)
         usual_plan = None
         if self._may_have_enough:
-            usual_plan = self._usual_plan(problem, strategies, replace(self.setting, memory=memory))
-            if usual_plan.projected_bytes <= memory:
-                return usual_plan
+            for in_flight in self._tasks_at_a_time(problem):
+                setting = replace(self.setting, memory=memory, in_flight=in_flight)
+                usual_plan = self._usual_plan(problem, strategies, setting)
+                if usual_plan.projected_bytes <= memory:
+                    return usual_plan
         candidate = self._candidate_within(problem, strategies, memory)
         if candidate is None:
             raise too_small(problem, strategies, workers, replace(self.setting, memory=memory), usual_plan)
@@ -159,6 +161,12 @@ class Scheduler:
         finer = with_enough_blocks(problem, _sizes(problem, strategy, workers, grain, setting), grain, setting)
         fits = replace(candidate, grain=finer).projected_bytes <= memory
         return _plan(problem, strategy, workers, finer if fits else grain, setting)
+
+    def _tasks_at_a_time(self, problem: AttentionProblem) -> tuple[int, ...]:
+        """Return the numbers of tasks in flight to try under a budget. Threads cannot share a task of few queries."""
+        setting = self.setting
+        needs_all = setting.shares_tasks and _workers_of_few_queries(problem, setting.threads) > 1
+        return (setting.threads, 1) if needs_all and setting.is_one_by_one else (setting.in_flight,)
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
         """Return the plan that is made without a budget."""

@@ -128,23 +128,30 @@ def estimated_reads(
         return TaskReads(T, W * S, (W - 1) * S, W, (2 * W + 1) * W)
     layout = GridLayout(T, S, W, 1 if strategy == "tree" else grain.row_groups)
     R = layout.n_rows
-    cuts = [row * W // R for row in range(R + 1)]
-    heights = [last * T // W - first * T // W for first, last in pairwise(cuts)]
-    n_in_row = [last - first for first, last in pairwise(cuts)]
-    n_queries = sum(n * height for n, height in zip(n_in_row, heights, strict=True))
-    n_keys = R * S
+    (n_queries, most_height), n_keys = _queries_of_rows(T, W, R), R * S
     if not (mask := outline_of(problem.mask)).hides_nothing:
         masks = [mask] if mask.is_shared else list(map(mask.at, some_heads(mask.lead)))
         affordable = max(problem.n_batch_heads * T * S // _PAIRS_FOR_A_ROW, _FEW_ROWS_ASKED)
         most = min(affordable, _MOST_ROWS_ASKED // max(len(masks), 1))
         sampled = range(R) if most >= R else [i * R // most for i in range(most)]
-        tokens = (range(cuts[row] * T // W, cuts[row + 1] * T // W) for row in sampled)
+        tokens = (range(row * W // R * T // W, (row + 1) * W // R * T // W) for row in sampled)
         n_keys = sum(_reached(masks, rows, S) for rows in tokens) * R // len(sampled)
     n_tasks = min(W, R * S)  # that have keys
     n_busy = min(R + n_keys * n_tasks // (R * S), n_tasks) if S else W  # that reach any key; the others read nothing
     parts = n_busy if grain.keys is None else -(-n_keys // grain.keys) + n_busy // 2  # those at the ends are smaller
-    calls = parts * _cuts(max(heights), grain.rows)
+    calls = parts * _cuts(most_height, grain.rows)
     return TaskReads(n_queries * n_busy // W, n_keys, 0, calls, n_busy + 2 * parts)
+
+
+def _queries_of_rows(T: int, W: int, R: int) -> tuple[int, int]:
+    """Return the queries that the W tasks in R rows of a grid read, and those of the tallest row, in O(1) memory."""
+    if R == W:
+        return T, -(-T // W)
+    total = most = 0
+    for first, last in pairwise(row * W // R for row in range(R + 1)):
+        height = last * T // W - first * T // W
+        total, most = total + (last - first) * height, max(most, height)
+    return total, most
 
 
 def _cuts(n: int, most: int | None) -> int:
