@@ -4,6 +4,7 @@ import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from time import perf_counter
 from typing import Protocol
 
@@ -106,7 +107,7 @@ class ReadAhead:
         if not has_threads() or holds_hdf5_lock():
             yield self._direct
             return
-        thread = threading.Thread(target=self._run, name="cqs-read", daemon=True)
+        thread = threading.Thread(target=copy_context().run, args=(self._run,), name="cqs-read", daemon=True)
         try:
             thread.start()
             yield self

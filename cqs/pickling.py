@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from array_api_compat import is_torch_array
 
 from cqs.broadcasting import unexpanded
 
@@ -43,7 +44,7 @@ class _Packed(NamedTuple):
 
 
 class _Function(NamedTuple):
-    """A caller's function, which `multiprocessing` pickles as plain `pickle` does.
+    """A caller's function, whose tensors `multiprocessing` leaves where they are.
 
     Otherwise PyTorch would move the function's tensors to shared memory, and free theirs. Queries, keys or values may
     be views of it.
@@ -56,7 +57,20 @@ class _Function(NamedTuple):
         return self.function
 
 
-ForkingPickler.register(_Function, lambda x: (pickle.loads, (pickle.dumps(x),)))
+class _Copying(ForkingPickler):
+    """Pickles the numbers of tensors, unless they are in shared memory already."""
+
+    def reducer_override(self, x: Any) -> Any:
+        """Return how to pickle an object, or NotImplemented for the usual way."""
+        is_shared = x.is_shared() if bool(is_torch_array(x)) else True
+        return NotImplemented if is_shared else (pickle.loads, (pickle.dumps(x),))
+
+
+ForkingPickler.register(_Function, lambda x: (_unpickled, (bytes(_Copying.dumps(x.function)),)))
+
+
+def _unpickled(pickled: bytes) -> _Function:
+    return _Function(pickle.loads(pickled))
 
 
 def needed_at(array: npt.NDArray[Any], places: list[Place]) -> npt.NDArray[Any]:

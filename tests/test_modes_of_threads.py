@@ -1,8 +1,10 @@
 """Threads and processes that help a call share its modes, and leave its tensors where they are."""
 
+import pickle
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
@@ -11,11 +13,36 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.backend import HostDevice
 from cqs.engines import LocalEngine
-from cqs.masks import Predicate
+from cqs.masks import Dense, Predicate
 from cqs.scores import Scores
 
 X = np.random.default_rng(0).standard_normal((2, 600, 16))
+
+
+def test_context_variables() -> None:
+    variable, found = ContextVar("variable", default="lost"), set()
+
+    def noting(score: Any, *_: Any) -> Any:
+        found.add(variable.get())
+        return score
+
+    class Noting:
+        shape, dtype = X.shape, X.dtype
+
+        def __getitem__(self, index: Any) -> Any:
+            return noting(X[index].copy())
+
+    def call() -> None:
+        variable.set("kept")
+        with ThreadPoolExecutor(2) as pool:
+            for place in ({"engine": LocalEngine(3)}, {"engine": pool}, {"devices": [HostDevice(), HostDevice()]}):
+                for q in (X, Noting()):
+                    cqs.attention(q, X, X, workers=7, score_mod=noting, **place)
+
+    copy_context().run(call)
+    assert found == {"kept"}
 
 
 def test_inference_mode_of_pytorch() -> None:
@@ -54,11 +81,26 @@ def test_a_pool_does_not_move_tensors_of_functions_which_inputs_may_be_views_of(
     assert (received.function if isinstance(received, Predicate) else received.score_mod)(7) == 7
 
 
+def test_a_tensor_in_shared_memory_is_not_sent() -> None:
+    table = pytest.importorskip("torch").arange(10_000).share_memory_()
+    sent = ForkingPickler.dumps(Predicate(partial(looked_up, table)))
+    assert len(sent) < 5000
+    assert ForkingPickler.loads(sent).function(7) == 7
+
+
+@pytest.mark.parametrize("use", [lambda mask: mask.bind((), 1, 9, 9), lambda mask: pickle.loads(pickle.dumps(mask))])
+def test_a_mask_follows_its_tensor_to_shared_memory(use: Any) -> None:
+    tensor = pytest.importorskip("torch").ones(9, 9).bool()
+    mask = Dense(tensor)
+    tensor.share_memory_().tril_()
+    assert np.array_equal(use(mask).array, np.tri(9))
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="fork is not to be relied on here")
 def test_a_forked_worker_with_several_threads_does_not_wait_for_those_of_pytorch() -> None:
     pytest.importorskip("torch")
     script = """
-import multiprocessing, signal, torch, cqs
+import multiprocessing, signal, torch
 from concurrent.futures import ProcessPoolExecutor
 def capped(score, *_):
     return torch.tanh(score)
@@ -66,6 +108,8 @@ torch.set_num_threads(2)
 x = torch.randn(1, 1500, 8)
 (x @ x.mT).exp()
 with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), signal.alarm, (60,)) as pool:
+    pool.submit(int).result()
+    import cqs
     cqs.attention(x, x, x, score_mod=capped, kernel="numpy", engine=cqs.engines.ExecutorEngine(pool, threads=2))
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=120)

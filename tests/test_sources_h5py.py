@@ -317,3 +317,15 @@ def test_an_executor_is_refused_datasets_in_a_loop_over_a_group(tmp_path: Path) 
             cqs.attention(X, X, x[...], engine=pool)
             with pytest.raises(OptionError, match=r"h5py holds its lock.*`list\(file.items\(\)\)`"):
                 cqs.attention(X, X, x, engine=pool)
+
+
+def test_functions_may_read_the_group_of_a_loop(tmp_path: Path) -> None:
+    def scaled(score: Any, *_: Any) -> Any:
+        assert holds_hdf5_lock(), "this would wait for ever"
+        return score * factor[()]
+
+    x = np.ones((4, 1024, 16), np.float32)
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        factor = file.create_dataset("factor", data=np.float32(2))
+        for _ in file.values():
+            cqs.attention(x, x, x, score_mod=scaled, engine=LocalEngine(3))

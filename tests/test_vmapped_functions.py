@@ -184,6 +184,15 @@ def test_a_function_of_arrays_that_compares_them_with_a_tensor_is_refused() -> N
         cqs.attention(X, X, X, mask=mask)
 
 
+@pytest.mark.filterwarnings("ignore:__array_wrap__:DeprecationWarning")
+def test_a_function_of_arrays_may_use_tensors_in_other_ways() -> None:
+    def hiding(score: Any, b: Any, h: Any, i: Any, j: Any) -> Any:
+        return np.where(IS_GLOBAL[j] & (j <= i), score, -np.inf)
+
+    x, seen = X.numpy(), IS_GLOBAL.numpy() & np.tri(T, dtype=bool)
+    np.testing.assert_allclose(cqs.attention(x, x, x, score_mod=hiding), cqs.attention(x, x, x, mask=seen), atol=1e-5)
+
+
 def test_a_function_is_tried_again_when_its_parameters_are_no_longer_zeros() -> None:
     gate = torch.zeros(T, 3)
 

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import copy_context
 from itertools import accumulate
 from math import prod
 from typing import Any, Generic, TypeVar
@@ -131,7 +132,7 @@ class Threads:
 
         After an exception no further items are started, and it is raised when all threads have stopped. The calling
         thread takes part, and does everything if no pool thread is free. It waits only for threads that have started,
-        so nested calls cannot deadlock.
+        so nested calls cannot deadlock. They see its context variables and `Modes`, which a caller's function may use.
         """
         queue = _Queue(items)
         n_helpers = min(n_threads, len(items)) - 1 if has_threads() else 0
@@ -143,7 +144,7 @@ class Threads:
                     for _ in range(n_helpers):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
                         helpers.append(_Helper(lambda: self._help(queue, work, modes)))
-                        self._pool(n_threads).submit(helpers[-1].run)
+                        self._pool(n_threads).submit(copy_context().run, helpers[-1].run)
             self._loop(queue, work)
             for helper in _started(helpers):
                 if helper.error is not None:

@@ -4,6 +4,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
 from typing import Any
@@ -84,7 +85,10 @@ class DeviceEngine:
             ended.put(None)
 
         named = zip(self.devices, numbered(device.name for device in self.devices), strict=True)
-        threads = [threading.Thread(target=work, args=(device, name), name=f"cqs-{name}") for device, name in named]
+        threads = [
+            threading.Thread(target=copy_context().run, args=(work, device, name), name=f"cqs-{name}")
+            for device, name in named
+        ]
         try:
             for thread in threads:
                 thread.start()

@@ -1,5 +1,6 @@
 """Engines that run a plan on the threads of this machine, or on any `concurrent.futures.Executor`."""
 
+import multiprocessing
 import os
 import platform
 import re
@@ -9,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
@@ -80,7 +82,10 @@ class LocalEngine:
         """
         tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
         threads = self.threads if setting.is_advice else min(self.threads, max(setting.threads, setting.in_flight))
-        if (setting.is_one_by_one and threads <= setting.threads) or holds_hdf5_lock():
+        if holds_hdf5_lock():  # other threads must not read inputs, nor call functions, which may read the file too
+            self._one_by_one(plan, worker, accept, tasks, 1 if _may_call_functions(plan) else threads)
+            return
+        if setting.is_one_by_one and threads <= setting.threads:
             self._one_by_one(plan, worker, accept, tasks, threads)
             return
         in_flight = max(setting.in_flight, setting.in_flight * threads // setting.threads)  # more than planned for
@@ -124,6 +129,11 @@ class LocalEngine:
                 feed = reading.enter_context(ahead.running())
             for i in tasks:
                 accept(worker.run(plan.task(i), threads, feed))
+
+
+def _may_call_functions(plan: Plan) -> bool:
+    """Whether there is a `score_mod`, or a mask that is evaluated pair by pair, such as a `Predicate`."""
+    return (plan.setting.changes_scores and not plan.setting.only_caps_and_biases) or not plan.problem.mask.has_edges
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +205,8 @@ class ExecutorEngine:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
                 run = partial(_run_on_own_threads, caller, Modes.of_this_thread(), stop, sent.for_task(task))
+                if isinstance(self.executor, ThreadPoolExecutor):
+                    run = partial(copy_context().run, run)
                 with _pickling():  # Dask pickles here, other executors later
                     pending.append(self.executor.submit(run, task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
@@ -242,7 +254,8 @@ def _run_on_own_threads(
     here = _this_process()
     is_caller = (here.machine, here.pid) == (caller.machine, caller.pid)
     if not is_caller:
-        limit_torch(threads if here.pid == _IMPORTED_BY else 1)
+        is_forked = multiprocessing.parent_process() and multiprocessing.get_start_method(allow_none=True) == "fork"
+        limit_torch(1 if is_forked or here.pid != _IMPORTED_BY else threads)
     with stopped_by(stop), modes.entered():
         result = worker.run(task, threads)
     if is_caller or not result.events:

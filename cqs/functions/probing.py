@@ -17,7 +17,7 @@ from array_api_compat import is_torch_array
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
-from cqs.functions.mixed_libraries import mixes_libraries
+from cqs.functions.mixed_libraries import loses_comparison, mixes_libraries
 from cqs.types import Booleans, Integers
 
 __all__ = ["checked_calling", "needed_calling", "refusing_sharded", "some_tokens"]
@@ -41,7 +41,8 @@ def needed_calling(
     """Return the first way, from `least` on, in which a function can be called.
 
     It is called until a result is right. If none is, the answer is `least`, and its error is raised when it is used.
-    A function that would compare arrays with tensors gets tensors. If it fails with them, an `OptionError` is raised.
+    A function that would compare arrays with tensors gets tensors. If it fails with them, and has `array != tensor`,
+    an `OptionError` is raised.
     """
     if "torch" not in sys.modules:
         return least
@@ -55,8 +56,9 @@ def needed_calling(
             except Exception as error:
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     break
-    if is_mixing:
-        rule, got = "use either NumPy or PyTorch", "a function that compares an array with a tensor"
+        is_wrong = is_mixing and loses_comparison(function, arguments)
+    if is_wrong:
+        rule, got = "use either NumPy or PyTorch", "a function with `array != tensor`, which is always True"
         raise OptionError.of(name, rule, got, "convert what it uses, by `torch.as_tensor(x)` or `x.numpy()`")
     return least
 

@@ -43,7 +43,15 @@ class Dense(EvaluatedMask):
 
     array: npt.NDArray[np.bool_]
 
-    __reduce__ = reduce_compactly
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._renew()
+        return reduce_compactly(self)
+
+    def _renew(self) -> None:
+        """View a tensor again. PyTorch frees its memory when it moves it, as to share it with another process."""
+        base = getattr(self.array, "base", None)
+        if is_torch_array(base) and base.shape == self.array.shape:
+            object.__setattr__(self, "array", np.asarray(base))
 
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
@@ -71,6 +79,7 @@ class Dense(EvaluatedMask):
         if is_traced(self.array):
             remedy = "call `cqs.jax.attention`, which JAX can trace and differentiate"
             raise BackendError.of("mask", "hold numbers", "a value that JAX traces", remedy)
+        self._renew()
         full, shape = (*batch, n_heads, n_queries, n_keys), self.array.shape
         if not broadcasts(shape, full):
             remedy = "axes of length 1 stand for all"
