@@ -1,8 +1,8 @@
 """A fake `cudnn` module over the fake CuPy: it records graphs, and computes attention when they are executed.
 
 It has only what `cqs.kernels.cudnn_graphs` uses, with the names of `nvidia-cudnn-frontend` 1.23 and 1.32, and refuses
-what the frontend's `validate_sdpa_support_surface` refuses. Like the real kernels, it rounds the weights to the dtype
-of the values. cuDNN leaves the result of a row that sees no key undefined; here it is NaN.
+what the frontend's `validate_sdpa_support_surface` refuses. Like the real kernels, it rounds weights and output to the
+dtype of the values. cuDNN leaves the result of a row that sees no key undefined; here it is NaN.
 """
 
 import sys
@@ -24,7 +24,6 @@ from cqs.kernels import cudnn_graphs
 DataType = Enum("data_type", "FLOAT HALF BFLOAT16 INT32")
 Alignment = Enum("diagonal_alignment", "TOP_LEFT BOTTOM_RIGHT")
 HeurMode = Enum("heur_mode", "A B FALLBACK")
-Implementation = Enum("attention_implementation", "AUTO COMPOSITE UNIFIED")
 NUMPY = {DataType.FLOAT: np.float32, DataType.HALF: np.float16, DataType.BFLOAT16: ml_dtypes.bfloat16}
 WORKSPACE = 1024  # bytes; more than the smallest allocation
 STEPS = ("validate", "build_operation_graph", "create_execution_plans", "check_support", "build_plans")
@@ -89,6 +88,8 @@ class Tensor:
 class pygraph:  # noqa: N801
     """A graph with one attention operation."""
 
+    plans = ("of the frontend", "unsupported", "supported")
+
     def __init__(
         self,
         *,
@@ -118,7 +119,6 @@ class pygraph:  # noqa: N801
         v: Tensor,
         attn_scale: float,
         generate_stats: bool,
-        implementation: Implementation,
         diagonal_alignment: Alignment = Alignment.TOP_LEFT,
         diagonal_band_left_bound: int | None = None,
         diagonal_band_right_bound: int | None = None,
@@ -127,7 +127,7 @@ class pygraph:  # noqa: N801
         assert attn_scale > 0
         assert generate_stats is True
         assert all(type(n) in (int, type(None)) for n in (diagonal_band_left_bound, diagonal_band_right_bound))
-        self.scale, self.implementation = attn_scale, implementation
+        self.scale = attn_scale
         self.alignment, self.left, self.right = diagonal_alignment, diagonal_band_left_bound, diagonal_band_right_bound
         self.tensors |= {"out": Tensor(name="out"), "stats": Tensor(name="stats")}
         return self.tensors["out"], self.tensors["stats"]
@@ -143,7 +143,7 @@ class pygraph:  # noqa: N801
             "window": self.left is None or (self.left > 0 and n <= s),
             "right": self.right is None or self.right >= 0,
             "decode": not (n == 1 and (self.left, self.right) != (None, None)),  # refused by older versions
-            "float32 output": out.data_type is self.io or self.implementation is Implementation.COMPOSITE,
+            "float32 output": out.data_type is self.io,  # the real one accepts it, and writes bfloat16
             "rows": all(t.stride[-1] == 1 and min(t.stride) > 0 for t in (q, k, v, out)),
             "aligned": all(step % 8 == 0 for t in (q, k, v) for step in t.stride[:-1]),
             "empty": min(B, H, n, s) > 0,
@@ -159,7 +159,14 @@ class pygraph:  # noqa: N801
     def create_execution_plans(self, modes: list[HeurMode]) -> None:
         self.done.append("create_execution_plans")
 
+    def select_plan(self, index: int) -> None:
+        self._plan = self.plans[index]
+        self.selected_engine = object() if self._plan == "of the frontend" else None
+
     def check_support(self) -> None:
+        assert self.selected_engine is None
+        if self._plan == "unsupported":
+            raise cudnnGraphNotSupportedError("this plan is not supported")
         self.done.append("check_support")
 
     def build_plans(self) -> None:
@@ -216,7 +223,6 @@ def install(monkeypatch: pytest.MonkeyPatch, version: str = "1.32.0", backend: i
         data_type=DataType,
         diagonal_alignment=Alignment,
         heur_mode=HeurMode,
-        attention_implementation=Implementation,
         cudnnGraphNotSupportedError=cudnnGraphNotSupportedError,
         pygraph=pygraph,
         create_handle=Handle,

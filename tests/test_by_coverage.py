@@ -114,7 +114,7 @@ def test_a_million_rows_take_little_memory(mask: Mask) -> None:
 def test_a_shape_is_what_cudnn_is_told(shape: Shape, n: int, more: int) -> None:
     s = n + more
     at = Layout((1, 1, n, 8), (8 * n, 8 * n, 8, 1))
-    spec = Spec("float16", at, at._replace(dims=(1, 1, s, 8)), at, at, 1.0, shape)
+    spec = Spec("float16", at, at._replace(dims=(1, 1, s, 8)), at, 1.0, shape)
     graph = object.__new__(fake_cudnn.pygraph)
     names = ModuleType("cudnn")
     names.diagonal_alignment = fake_cudnn.Alignment  # type: ignore[attr-defined]

@@ -2,8 +2,8 @@
 
 Without a driver, `libcuda.so.1` may be a stub whose functions all return an error, except `cuLibraryLoadData` and
 `cuLibraryGetKernel`, which return 0 and a handle that is not null. Without it or `nvidia-cudnn-frontend`, as in CI,
-these tests are skipped; `test_cudnn_kernel.py` runs the same construction on a fake. All of them pass with cuDNN 9.19
-and 9.29, and frontend 1.35.
+these tests are skipped; `test_cudnn_kernel.py` runs the same construction on a fake. All graphs are built by cuDNN 9.19
+with frontends 1.28 and 1.35, and by 9.29 with 1.35. That a graph is built does not show that its code is right.
 """
 
 import ctypes
@@ -76,13 +76,8 @@ def spec(
     batch: int = 1,
     dtype: str = "bfloat16",
     order: str = "BHTD",
-    room: int = 0,
-    is_bundled: bool = False,
 ) -> Spec:
-    """Describe a call; `room` is the number of additional rows in the output array that are not written.
-
-    If strips are bundled, the output has the same order as the inputs.
-    """
+    """Describe a call."""
     (H, G), (D, E) = heads, widths
 
     def layout(*dims: int) -> Layout:
@@ -91,9 +86,7 @@ def spec(
             return Layout(dims, (tokens * heads * width, width, heads * width, 1))
         return Layout(dims, (heads * tokens * width, tokens * width, width, 1))
 
-    out = Layout((batch, H, n, E), (H * (n + room) * E, (n + room) * E, E, 1))
-    out = layout(batch, H, n, E) if is_bundled else out
-    return Spec(dtype, layout(batch, H, n, D), layout(batch, G, s, D), layout(batch, G, s, E), out, 0.088, shape)
+    return Spec(dtype, layout(batch, H, n, D), layout(batch, G, s, D), layout(batch, G, s, E), 0.088, shape)
 
 
 SPECS = {
@@ -115,8 +108,7 @@ SPECS = {
     "no shared heads": spec(heads=(8, 8)),
     "one key head": spec(heads=(8, 1), batch=3),
     "tokens first": spec(Shape.CAUSAL, order="BTHD"),
-    **{f"bundled strips, {shape.name}": spec(shape, 300, 400, order="BTHD", is_bundled=True) for shape in Shape},
-    "rows of a larger result": spec(Shape.BAND, 300, 400, room=9000),
+    **{f"bundled strips, {shape.name}": spec(shape, 300, 400, order="BTHD") for shape in Shape},
     "a million tokens": spec(Shape.CAUSAL, 1 << 20, 1 << 20),
 }
 

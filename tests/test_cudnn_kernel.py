@@ -232,7 +232,7 @@ def test_memory_is_as_its_formula_says(cupy: ModuleType, cudnn: ModuleType, fake
         result, chunk = 4 * H * T * (D + 1), 2 * 2 * H * 128 * D
         part = 0 if n_copied else 4 * H * T * (D + 11) + 2 * 4 * H * T * D
         # slices of k and v are not contiguous across heads, but they are aligned, so they are not copied
-        assert fake_gpu.peak_bytes() - before <= result + n_copied * chunk + part + (1 << 14)
+        assert fake_gpu.peak_bytes() - before <= result + n_copied * chunk + part + 2 * H * T * D + (1 << 14)
         assert len(cudnn.graphs[-1].tensors) == 5
 
 
@@ -349,15 +349,15 @@ def _compat_cupy() -> Any:
     return xp
 
 
-def test_a_frontend_that_takes_a_kernel_of_its_own_is_refused(
+def test_a_frontend_that_only_has_kernels_of_its_own_is_refused(
     fake_gpu: Machine,  # noqa: F811
     cupy: Any,  # noqa: F811
     cudnn: ModuleType,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fake_cudnn.pygraph, "selected_engine", object(), raising=False)
+    monkeypatch.setattr(fake_cudnn.pygraph, "plans", ("of the frontend",))
     q, k, v = (cupy.asarray(x) for x in Case().arrays())
-    with pytest.raises(BackendError, match=r"got object, which nvidia-cudnn-frontend 1\.32\.0 chose"):
+    with pytest.raises(BackendError, match=r"got only kernels of nvidia-cudnn-frontend 1\.32\.0 itself"):
         attend(q, [KeyChunk(k, v)], scale=0.25)
 
 

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import Any
 
 from cqs.backend import CudaDevice
 from cqs.backend.arrays import concat_rows, dtype_of, is_cupy, namespace_of
@@ -17,7 +16,7 @@ from cqs.kernels.region import Region
 from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.types import Array, DType, Namespace
+from cqs.types import Array, Namespace
 
 __all__ = ["attend", "refusal"]
 
@@ -41,10 +40,9 @@ def refusal(request: Request) -> str | None:
         return "scores are changed before the mask"
     if not 2.0**-20 <= p.scale <= 2.0**20:
         return f"takes scales from 2^-20 to 2^20, not {p.scale:g}"
-    numbers = [device.index for device in request.devices if isinstance(device, CudaDevice)]
-    if not numbers:
-        return cudnn_graphs.missing()
-    reasons = map(cudnn_graphs.missing, numbers)  # all devices use the same kernel
+    numbers: list[int | None] = [device.index for device in request.devices if isinstance(device, CudaDevice)]
+    widths = p.width, p.value_width
+    reasons = (cudnn_graphs.missing(n, widths) for n in numbers or [None])  # all devices use the same kernel
     return next((reason for reason in reasons if reason is not None), None)
 
 
@@ -77,14 +75,17 @@ def attend(
     - queries of several strips: a copy, ``2 * H * T * D``;
     - concatenated chunks: ``min(32 * block_bytes, bytes of all chunks)``, or 0 if no two neighbours have at most
       ``4 * block_bytes`` each;
-    - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; copies of arrays that
-      cuDNN cannot read in place, ``2 * H * T * D + 2 * G * S * (D + E)``, or 0 for contiguous arrays; and cuDNN's
-      workspace, which is assumed to be 1 MiB. On Hopper it is 256 bytes, but up to 2 MiB for a single query;
+    - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; cuDNN's output,
+      ``2 * H * T * E``; copies of arrays that cuDNN cannot read in place, ``2 * H * T * D + 2 * G * S * (D + E)``, or 0
+      for contiguous arrays; and cuDNN's workspace, which is assumed to be 1 MiB. On Hopper it is 256 bytes, but 4 MiB
+      were seen for few queries;
     - while the rest is computed: the same for the T of the largest rest, with the memory of `other` in place of copies
       and workspace.
 
     H and G count the heads of all batch entries. cuDNN's graphs, which are code on the device, are kept for later
     calls.
+
+    *Precision.* cuDNN rounds the output of each part to 16 bits, as it does the weights. Parts are merged in float32.
 
     *Values that are not finite.* cuDNN gives keys that a diagonal hides the weight 0 if they are in a visible tile. If
     such a key or value is infinite or NaN, rows that do not see it can become NaN. So the keys and values of parts with
@@ -101,9 +102,9 @@ def attend(
         q = _flat(xp, q)
         chunks = [KeyChunk(_flat(xp, chunk.k), _flat(xp, chunk.v)) for chunk in chunks if chunk.k.shape[-2]]
         chunks = _joined(xp, chunks, block_bytes)
-        is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `_empty`
+        is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `_side_by_side`
         q = _side_by_side(xp, [q]) if is_bundled else q
-        total = _Total.of(xp, q, E, is_bundled)
+        total = _Total.of(xp, q, E)
         cut = cut_by_coverage(region, [chunk.k.shape[-2] for chunk in chunks])
         cut_off = [part.columns for part in cut.parts if part.shape is not Shape.FULL]
         repair = Repair(_columns(chunks, merged(cut_off))) if total.out.size and cut_off else None
@@ -132,15 +133,13 @@ class _Total:
     xp: Namespace
     out: Array
     lse: Array
-    by_token: bool
     written: list[range] = field(default_factory=list)
 
     @classmethod
-    def of(cls, xp: Namespace, q: Array, E: int, by_token: bool) -> "_Total":
-        """Allocate the result. See `_empty` for `by_token`."""
-        dtype = dtype_of(xp, "float32")
-        out = _empty(xp, (*q.shape[:-1], E), dtype, q.device, by_token)
-        return cls(xp, out, xp.empty(q.shape[:-1], dtype=dtype, device=q.device), by_token)
+    def of(cls, xp: Namespace, q: Array, E: int) -> "_Total":
+        """Allocate the result."""
+        dtype, rows = dtype_of(xp, "float32"), q.shape[:-1]
+        return cls(xp, *(xp.empty(shape, dtype=dtype, device=q.device) for shape in ((*rows, E), rows)))
 
     def at(self, rows: range) -> Partial:
         """Return a view of some rows."""
@@ -152,9 +151,7 @@ class _Total:
         is_new = not any(part.rows.start < rows.stop and rows.start < part.rows.stop for rows in self.written)
         partial = view = self.at(part.rows)
         if not is_new:
-            lse = self.xp.empty(view.lse.shape, dtype=view.lse.dtype, device=view.lse.device)
-            out = _empty(self.xp, self.out.shape, self.out.dtype, self.out.device, self.by_token)  # with its strides
-            partial = Partial(out[:, :, : len(part.rows), :], lse)
+            partial = Partial(*(self.xp.empty(x.shape, dtype=x.dtype, device=x.device) for x in (view.out, view.lse)))
         queries = q[:, :, part.rows.start : part.rows.stop, :]
         keys = KeyChunk(*(array[:, :, columns.start : columns.stop, :] for array in chunks[number]))
         cudnn_graphs.sdpa(queries, *keys, partial.out, partial.lse, scale=scale, shape=part.shape)
@@ -208,24 +205,15 @@ def _joined(xp: Namespace, chunks: Sequence[KeyChunk], block_bytes: int) -> list
 
 
 def _side_by_side(xp: Namespace, arrays: Sequence[Array]) -> Array:
-    """Concatenate 16-bit arrays along the tokens, as integers, because CuPy has few functions for bfloat16."""
-    *heads, _, width = arrays[0].shape
-    shape = (*heads, sum(array.shape[-2] for array in arrays), width)
-    joined = _empty(xp, shape, xp.uint16, arrays[0].device, by_token=True)
-    concat_rows(xp, [array.view(xp.uint16) for array in arrays], out=joined)
-    return joined.view(arrays[0].dtype)
-
-
-def _empty(xp: Namespace, shape: tuple[int, ...], dtype: DType, device: Any, by_token: bool) -> Array:
-    """Allocate an array `(B, H, n, D)`. With `by_token`, the heads of each token are side by side in memory.
+    """Concatenate 16-bit arrays `(B, H, n, D)` along the tokens, with the heads of each token side by side in memory.
 
     The strides within a batch entry then do not depend on the number of tokens. cuDNN needs a graph for each set of
-    strides.
+    strides. The numbers are copied as integers, because CuPy has few functions for bfloat16.
     """
-    B, H, n, D = shape
-    if not by_token:
-        return xp.empty(shape, dtype=dtype, device=device)
-    return xp.permute_dims(xp.empty((B, n, H, D), dtype=dtype, device=device), (0, 2, 1, 3))
+    (B, H, _, D), n = arrays[0].shape, sum(array.shape[-2] for array in arrays)
+    joined = xp.permute_dims(xp.empty((B, n, H, D), dtype=xp.uint16, device=arrays[0].device), (0, 2, 1, 3))
+    concat_rows(xp, [array.view(xp.uint16) for array in arrays], out=joined)
+    return joined.view(arrays[0].dtype)
 
 
 def _columns(chunks: Sequence[KeyChunk], pieces: Sequence[range]) -> list[KeyChunk]:

@@ -28,6 +28,8 @@ _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they bui
 _OLDEST_DEVICE = 80  # compute capability 8.0
 # PyTorch found older versions wrong for single queries there: https://github.com/pytorch/pytorch/issues/193893
 _BLACKWELL, _MENDED = range(100, 120), 92501
+# cuDNN reads keys in place of values there if D <= 128 < E: https://github.com/NVIDIA/cudnn-frontend/issues/2401
+_NARROW = 128
 _ALIGNED = 16  # bytes; alignment that cuDNN needs
 _MOST_HEADS = 65535  # and most batch entries: cuDNN builds graphs for more, but cannot launch them
 _MOST_GRAPHS = 512  # maximum number of graphs that a handle caches
@@ -51,24 +53,25 @@ class Layout(NamedTuple):
 
 
 class Spec(NamedTuple):
-    """Everything that is fixed in a graph."""
+    """Everything that is fixed in a graph. Its outputs are contiguous."""
 
     dtype: str
     q: Layout
     k: Layout
     v: Layout
-    out: Layout
     scale: float
     shape: Shape
 
 
-def missing(device: int | None = None) -> str | None:
+def missing(device: int | None = None, widths: tuple[int, int] = (64, 64)) -> str | None:
     """Return what is missing to run cuDNN on a device, with a remedy; None if nothing is.
 
     Parameters
     ----------
     device : int, optional
         Device number; by default the current device.
+    widths : tuple of int
+        Widths of keys and of values.
     """
     lacking = missing_libraries()
     if lacking is not None:
@@ -81,6 +84,8 @@ def missing(device: int | None = None) -> str | None:
         return f"needs a device of compute capability 8.0 or higher, not {capability / 10}; use another kernel"
     if capability in _BLACKWELL and (backend := _load().backend_version()) < _MENDED:
         return f"cuDNN must be {_dotted(_MENDED)} or later on this device, not {_dotted(backend)}; {_INSTALL}"
+    if capability in _BLACKWELL and widths[0] <= _NARROW < widths[1]:
+        return f"may be wrong on this device for values wider than {_NARROW} and keys that are not; use another kernel"
     return None
 
 
@@ -116,7 +121,7 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
         float16 or bfloat16. They are read in place if their last axis is contiguous and everything else is aligned to
         16 bytes, and copied otherwise.
     out, lse : CuPy array of float32, `(B, H, n, E)` and `(B, H, n)`
-        Output arrays; rows of `out` are contiguous.
+        Output arrays. `out` gets numbers that were rounded to the dtype of the inputs, see `build_graph`.
     scale : float
         Factor that scores are multiplied by; positive.
     shape : Shape
@@ -131,20 +136,25 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
     q, k, v = (_readable(cupy, array) for array in (q, k, v))
     is_writable = lse.flags.c_contiguous and lse.data.ptr % _ALIGNED == 0  # some rows of a single head are unaligned
     stats = lse if is_writable else cupy.empty(lse.shape, dtype=lse.dtype)
-    spec = Spec(dtype_name(q), Layout.of(q), Layout.of(k), Layout.of(v), Layout.of(out), float(scale), shape)
+    narrow = cupy.empty(out.shape, dtype=q.dtype)
+    spec = Spec(dtype_name(q), Layout.of(q), Layout.of(k), Layout.of(v), float(scale), shape)
     with _lent(cupy) as (cudnn, runner):
         cudnn.set_stream(handle=runner.handle, stream=cupy.cuda.get_current_stream().ptr)
         graph = runner.graph(cupy, cudnn, spec)
         # CuPy's pools are stream-ordered, so the workspace may be freed before the kernel has run
         workspace = cupy.empty(max(graph.get_workspace_size(), 1), dtype=cupy.uint8)
-        pointers = {uid: array.data.ptr for uid, array in zip(range(1, 6), (q, k, v, out, stats), strict=True)}
+        pointers = {uid: array.data.ptr for uid, array in zip(range(1, 6), (q, k, v, narrow, stats), strict=True)}
         graph.execute(pointers, workspace.data.ptr, handle=runner.handle)
+    out[...] = narrow
     if stats is not lse:
         lse[...] = stats
 
 
 def build_graph(cudnn: Any, spec: Spec, **where: Any) -> Any:
     """Build the graph of one attention, with the plan that cuDNN's heuristics rank first. Takes about half a second.
+
+    Its output has the dtype of the inputs. cuDNN accepts float32, but most of its kernels then write bfloat16 all the
+    same.
 
     Parameters
     ----------
@@ -162,35 +172,35 @@ def build_graph(cudnn: Any, spec: Spec, **where: Any) -> Any:
         graph.tensor(name=name, dim=list(at.dims), stride=list(at.strides), data_type=of_type, uid=uid)
         for name, at, uid in (("q", spec.q, _Q), ("k", spec.k, _K), ("v", spec.v, _V))
     )
-    out, lse = graph.sdpa(
-        q=q,
-        k=k,
-        v=v,
-        attn_scale=spec.scale,
-        generate_stats=True,
-        implementation=cudnn.attention_implementation.COMPOSITE,  # the other implementation cannot write float32
-        **_mask_options(cudnn, spec),
-    )
-    *heads, n, _ = spec.out.dims
-    for tensor, uid, at in ((out, _OUT, spec.out), (lse, _LSE, Layout((*heads, n, 1), (heads[1] * n, n, 1, 1)))):
+    out, lse = graph.sdpa(q=q, k=k, v=v, attn_scale=spec.scale, generate_stats=True, **_mask_options(cudnn, spec))
+    B, H, n, _ = spec.q.dims
+    for tensor, uid, dtype, width in ((out, _OUT, of_type, spec.v.dims[-1]), (lse, _LSE, f32, 1)):
         tensor.set_output(True)
-        tensor.set_data_type(f32)
+        tensor.set_data_type(dtype)
         tensor.set_uid(uid)
-        tensor.set_dim(list(at.dims))
-        tensor.set_stride(list(at.strides))
+        tensor.set_dim([B, H, n, width])
+        tensor.set_stride([H * n * width, n * width, width, 1])
     graph.validate()
     graph.build_operation_graph()
     graph.create_execution_plans([cudnn.heur_mode.A])
-    engine = getattr(graph, "selected_engine", None)  # set by frontends that have their own kernels, in Python
-    if engine is not None:
-        rule, got = (
-            "be computed by cuDNN",
-            f"{type(engine).__name__}, which nvidia-cudnn-frontend {cudnn.__version__} chose",
-        )
-        raise BackendError.of("kernel", rule, got, "take kernel='gemm', or another version of the frontend")
-    graph.check_support()
-    graph.build_plans()
+    _build_plan(cudnn, graph)
     return graph
+
+
+def _build_plan(cudnn: Any, graph: Any) -> None:
+    """Build the first plan of cuDNN itself that can be built. The frontend also ranks kernels of its own, in Python."""
+    reasons = []
+    for index in range(len(graph.plans)):
+        graph.select_plan(index)
+        if graph.selected_engine is None:
+            try:
+                graph.check_support()
+                graph.build_plans()
+                return
+            except cudnn.cudnnGraphNotSupportedError as error:
+                reasons.append(str(error))
+    got = reasons[0] if reasons else f"only kernels of nvidia-cudnn-frontend {cudnn.__version__} itself"
+    raise BackendError.of("kernel", "be computed by cuDNN", got, "take kernel='gemm', or another version of cuDNN")
 
 
 def _mask_options(cudnn: Any, spec: Spec) -> dict[str, Any]:

@@ -239,7 +239,7 @@ def _cudnn(call: CallShape, block_bytes: int) -> int:
     queries = rows * call.width * _HALF
     joined = (min(_JOINED_BLOCKS * block_bytes, keys) if call.is_gathered else 0) + queries * call.is_bundled
     result_bytes = rows * (call.value_width + 1) * wide
-    copies = queries + keys
+    copies = queries + keys + rows * call.value_width * _HALF  # with cuDNN's output
     gemm = gemm_bytes(call, block_bytes) if call.is_masked or call.is_bundled else 0
     return joined + result_bytes + max(copies + _CUDNN_WORKSPACE, gemm)
 
