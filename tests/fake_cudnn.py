@@ -195,7 +195,7 @@ class pygraph:  # noqa: N801
             weights = np.exp(scores - top)
             total = weights.sum(axis=-1, keepdims=True)
             out[...] = (weights.astype(q.dtype).astype(np.float32) @ v32) / total
-            stats[...] = top + np.log(total)
+            stats[...] = np.where(total > 0, top + np.log(total), -np.inf)  # also for NaN, as on Hopper
 
     def visible(self, n: int, s: int) -> np.ndarray:
         """Return the mask, as defined in `attn_score_modifiers.h`."""

@@ -1,4 +1,4 @@
-"""cuDNN's graphs and handles are used again, on a fake CuPy and a fake cuDNN."""
+"""cuDNN's graphs and handles are used again, and its quirks are mended, on a fake CuPy and a fake cuDNN."""
 
 import threading
 from types import ModuleType
@@ -106,3 +106,18 @@ def test_no_graph_has_more_batch_entries_or_heads_than_cudnn_can_launch(
     monkeypatch.setattr(cudnn_graphs, "_MOST_HEADS", 3)
     check(cupy, Case(batch=(2, 2), heads=heads, queries=5, keys=7, mask=Causal(1)))
     assert max(n for graph in cudnn.graphs for n in graph.tensors["q"].dim[:2]) <= 3
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+def test_a_key_of_nan_gives_a_log_sum_exp_of_nan(cupy: ModuleType, cudnn: ModuleType, workers: int) -> None:  # noqa: F811
+    q, k, v = Case().arrays()
+    k[0, 3] = np.nan
+    _, lse = cqs.attention(q, k, v, backend="cupy", kernel="cudnn", workers=workers, return_lse=True)
+    assert np.isnan(lse).tolist() == [[True] * 40, [False] * 40]
+
+
+def test_rows_that_are_far_apart_are_copied(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    monkeypatch.setattr(cudnn_graphs, "_FAR", 1024)
+    x = cupy.asarray(np.ones((2, 4, 64, 16), np.float16))
+    views = x, x[:, :1, :1], x[:, :, :1], x[:, :, ::32]
+    assert [cudnn_graphs._readable(cupy, view) is view for view in views] == [True, True, False, False]

@@ -78,7 +78,7 @@ def attend(
     - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; cuDNN's output,
       ``2 * H * T * E``; copies of arrays that cuDNN cannot read in place, ``2 * H * T * D + 2 * G * S * (D + E)``, or 0
       for contiguous arrays; and cuDNN's workspace, which is assumed to be 1 MiB. On Hopper it is 256 bytes, but 4 MiB
-      were seen for few queries;
+      were seen for a single query, and 17 MB on Blackwell. The room for copies mostly covers that;
     - while the rest is computed: the same for the T of the largest rest, with the memory of `other` in place of copies
       and workspace.
 

@@ -31,6 +31,7 @@ _BLACKWELL, _MENDED = range(100, 120), 92501
 # cuDNN reads keys in place of values there if D <= 128 < E: https://github.com/NVIDIA/cudnn-frontend/issues/2401
 _NARROW = 128
 _ALIGNED = 16  # bytes; alignment that cuDNN needs
+_FAR = 1 << 25  # bytes between rows of a tile, from which cuDNN's offsets of 32 bits may overflow
 _MOST_HEADS = 65535  # and most batch entries: cuDNN builds graphs for more, but cannot launch them
 _MOST_GRAPHS = 512  # maximum number of graphs that a handle caches
 _Q, _K, _V, _OUT, _LSE = range(1, 6)  # tensor IDs in a graph
@@ -118,8 +119,8 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
     Parameters
     ----------
     q, k, v : CuPy array, `(B, H, n, D)`, `(B, G, s, D)` and `(B, G, s, E)`
-        float16 or bfloat16. They are read in place if their last axis is contiguous and everything else is aligned to
-        16 bytes, and copied otherwise.
+        float16 or bfloat16. They are read in place if their last axis is contiguous, everything else is aligned to 16
+        bytes, and rows are less than 32 MiB apart. Otherwise they are copied.
     out, lse : CuPy array of float32, `(B, H, n, E)` and `(B, H, n)`
         Output arrays. `out` gets numbers that were rounded to the dtype of the inputs, see `build_graph`.
     scale : float
@@ -146,8 +147,9 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
         pointers = {uid: array.data.ptr for uid, array in zip(range(1, 6), (q, k, v, narrow, stats), strict=True)}
         graph.execute(pointers, workspace.data.ptr, handle=runner.handle)
     out[...] = narrow
-    if stats is not lse:
-        lse[...] = stats
+    del narrow
+    # on Hopper, cuDNN gives rows of NaN a log-sum-exp of -inf, which would mean that they have seen no key
+    lse[...] = cupy.where((stats == -cupy.inf) & cupy.isnan(out[..., 0]), out[..., 0], stats)
 
 
 def build_graph(cudnn: Any, spec: Spec, **where: Any) -> Any:
@@ -180,10 +182,14 @@ def build_graph(cudnn: Any, spec: Spec, **where: Any) -> Any:
         tensor.set_uid(uid)
         tensor.set_dim([B, H, n, width])
         tensor.set_stride([H * n * width, n * width, width, 1])
-    graph.validate()
-    graph.build_operation_graph()
-    graph.create_execution_plans([cudnn.heur_mode.A])
-    _build_plan(cudnn, graph)
+    try:
+        graph.validate()
+        graph.build_operation_graph()
+        graph.create_execution_plans([cudnn.heur_mode.A])
+        _build_plan(cudnn, graph)
+    except cudnn.cudnnGraphNotSupportedError as error:
+        remedy = "take kernel='gemm', or another version of cuDNN"
+        raise BackendError.of("kernel", "be computed by cuDNN", str(error), remedy) from error
     return graph
 
 
@@ -199,8 +205,8 @@ def _build_plan(cudnn: Any, graph: Any) -> None:
                 return
             except cudnn.cudnnGraphNotSupportedError as error:
                 reasons.append(str(error))
-    got = reasons[0] if reasons else f"only kernels of nvidia-cudnn-frontend {cudnn.__version__} itself"
-    raise BackendError.of("kernel", "be computed by cuDNN", got, "take kernel='gemm', or another version of cuDNN")
+    own = f"only kernels of nvidia-cudnn-frontend {cudnn.__version__} itself"
+    raise cudnn.cudnnGraphNotSupportedError(reasons[0] if reasons else own)
 
 
 def _mask_options(cudnn: Any, spec: Spec) -> dict[str, Any]:
@@ -283,7 +289,8 @@ def _readable(cupy: Any, array: Array) -> Array:
     """Return the array, or a copy if cuDNN cannot read it in place."""
     outer = [stride for stride, n in zip(array.strides[:-1], array.shape[:-1], strict=True) if n > 1]
     is_aligned = all(stride > 0 and stride % _ALIGNED == 0 for stride in outer) and array.data.ptr % _ALIGNED == 0
-    if is_aligned and array.strides[-1] == array.itemsize:
+    is_near = array.shape[1:3] == (1, 1) or outer[-1] < _FAR  # single queries of heads form one tile
+    if is_aligned and is_near and array.strides[-1] == array.itemsize:
         return array
     return array.view(cupy.uint16).copy().view(array.dtype)  # CuPy has few functions for bfloat16
 
