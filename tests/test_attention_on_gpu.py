@@ -170,13 +170,14 @@ def test_a_score_mod_reads_what_the_caller_has_queued(cupy: ModuleType, has_own_
 
 
 def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    used, reserved = [], []
+    used, reserved, pools = [], [], {}
 
     class Pool(cupy.cuda.MemoryPool):  # type: ignore[misc, name-defined]
         def malloc(self, size: int) -> Any:
             found = super().malloc(size)
-            used.append(self.used_bytes())
-            reserved.append(self.total_bytes())
+            pools[id(self)] = self
+            used.append(sum(pool.used_bytes() for pool in pools.values()))
+            reserved.append(sum(pool.total_bytes() for pool in pools.values()))
             return found
 
     q, k, v = inputs("float32", 3000)

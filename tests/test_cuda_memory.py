@@ -9,7 +9,7 @@ from fake_cupy import Machine
 
 import cqs
 from cqs.backend import CudaDevice
-from cqs.backend.cuda_memory import allocate_at_most
+from cqs.backend.cuda_memory import allocate_at_most, own_pool
 from cqs.engines.uploads import Uploads
 from cqs.feeds import Direct
 from cqs.schedule import Group, SlotBytes
@@ -109,3 +109,16 @@ def test_the_stream_that_the_caller_uses_is_still_current_after_a_call(machine: 
     stream, x = cupy.cuda.Stream(non_blocking=True).use(), X[:, :20]
     cqs.attention(x, x, x, backend="cupy")
     assert cupy.cuda.get_current_stream() == stream
+
+
+def test_a_small_array_does_not_keep_a_large_block_from_being_used_again(machine: Machine) -> None:
+    import cupy
+
+    with own_pool(cupy, 4 << 20):
+        cupy.empty(3 << 20, np.uint8)
+        kept = cupy.empty(1 << 19, np.uint8)
+        cupy.empty(3 << 20, np.uint8)
+        cupy.empty(3 << 19, np.uint8)  # for which the large block has to be given back
+        assert machine.reserved[0] <= 4 << 20
+        with pytest.raises(MemoryError):
+            cupy.empty((4 << 20) - kept.nbytes + 512, np.uint8)

@@ -5,13 +5,15 @@ process ends. So pools are used again, and arrays that a caller keeps are never 
 """
 
 import gc
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
 __all__ = ["allocate_at_most", "own_pool"]
+
+_SMALL_BITS = 20  # arrays of less than 1 MiB share a pool
 
 
 @contextmanager
@@ -24,9 +26,9 @@ def own_pool(cupy: Any, most: int | None) -> Iterator[None]:
     spare, pool = _spare_pools(cupy.cuda.Device().id), None
     with suppress(IndexError):
         pool = spare.pop()
-    pool = pool or cupy.cuda.MemoryPool()
+    pool = pool or _Pools(cupy)
     pool.free_all_blocks()
-    pool.set_limit(size=0 if most is None else max(most + pool.total_bytes(), 1))
+    pool.most = None if most is None else most + pool.total_bytes()
     try:
         with cupy.cuda.using_allocator(pool.malloc):
             yield
@@ -35,8 +37,41 @@ def own_pool(cupy: Any, most: int | None) -> Iterator[None]:
         spare.append(pool)
 
 
+class _Pools:
+    """A pool of CuPy for each power of 2 of sizes, with one limit for the bytes that they reserve.
+
+    A single pool would cut long-lived small arrays out of a large free block, which it then can neither use nor free.
+    """
+
+    def __init__(self, cupy: Any) -> None:
+        self._by_size: dict[int, Any] = defaultdict(cupy.cuda.MemoryPool)
+        self.most: int | None = None
+
+    def total_bytes(self) -> int:
+        """Return the bytes that are reserved, whether in use or not."""
+        return sum(pool.total_bytes() for pool in self._by_size.values())
+
+    def free_all_blocks(self) -> None:
+        """Give back all memory that is not in use."""
+        for pool in self._by_size.values():
+            pool.free_all_blocks()
+
+    def malloc(self, size: int) -> Any:
+        """Allocate memory, or raise an `OutOfMemoryError`."""
+        pool = self._by_size[max(size.bit_length(), _SMALL_BITS)]
+        if self.most is None or pool.free_bytes() >= size or self.total_bytes() + size <= self.most:
+            with suppress(MemoryError):  # which takes CuPy a garbage collection, so it is avoided if that is foreseen
+                return self._limited(pool).malloc(size)
+        self.free_all_blocks()
+        return self._limited(pool).malloc(size)
+
+    def _limited(self, pool: Any) -> Any:
+        pool.set_limit(size=0 if self.most is None else max(self.most - self.total_bytes() + pool.total_bytes(), 1))
+        return pool
+
+
 @cache
-def _spare_pools(device: int) -> deque[Any]:
+def _spare_pools(device: int) -> deque[_Pools]:
     """Return the pools that no run uses. Each is used on one device only, since a pool acts on the current one."""
     return deque()
 
