@@ -7,10 +7,10 @@ import re
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
@@ -205,10 +205,8 @@ class ExecutorEngine:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
                 run = partial(_run_on_own_threads, caller, Modes.of_this_thread(), stop, sent.for_task(task))
-                if isinstance(self.executor, ThreadPoolExecutor):
-                    run = partial(copy_context().run, run)
                 with _pickling():  # Dask pickles here, other executors later
-                    pending.append(self.executor.submit(run, task, self.threads))
+                    pending.append(self.executor.submit(_InContext(run, copy_context()), task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
                 while len(pending) >= most:
                     pass_on()
@@ -230,6 +228,20 @@ class _LocalEvent(threading.Event):
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return type(self), ()
+
+
+@dataclass(frozen=True, slots=True)
+class _InContext:
+    """A function that sees the caller's context variables, unless it is sent to another process."""
+
+    function: Callable[..., TaskResult]
+    context: Context | None = None
+
+    def __call__(self, *arguments: Any) -> TaskResult:
+        return self.function(*arguments) if self.context is None else self.context.run(self.function, *arguments)
+
+    def __reduce__(self) -> tuple[type, tuple[object]]:
+        return type(self), (self.function,)
 
 
 class _Process(NamedTuple):
