@@ -106,7 +106,7 @@ def test_gradients_that_hardware_computes_are_exact(seed: int, dtype: str, S: in
 @pytest.mark.parametrize("dtype", HALVES)
 @pytest.mark.parametrize("fault", ["a lost tile of values", "a wrong page of values", "a missing key"])
 def test_small_faults_among_many_keys_are_found(fault: str, dtype: str) -> None:
-    q, k, v = drawn(2, dtype, (3, 1, 128), (3, 8192, 128), (3, 8192, 128))
+    q, k, v = drawn(2, dtype, (8, 1, 128), (8, 8192, 128), (8, 8192, 128))
     out, lse = attend(q, k, v, 64)
     assert_exact(out, q, k, v, lse=lse)
     wrong, n_keys = v.copy(), 8192
