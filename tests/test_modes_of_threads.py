@@ -63,8 +63,8 @@ def test_float64_of_jax() -> None:
         return score
 
     with jax.enable_x64(True), ThreadPoolExecutor(2) as pool:
-        for engine in (LocalEngine(3), pool):
-            cqs.attention(X, X, X, workers=7, score_mod=converted, engine=engine)
+        for place in ({"engine": LocalEngine(3)}, {"engine": pool}, {"devices": [HostDevice(), HostDevice()]}):
+            cqs.attention(X, X, X, workers=7, score_mod=converted, **place)
     assert dtypes == {"float64"}
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from cqs.backend import Device, Download, Session, TimedSession
 from cqs.backend.arrays import dtype_of, plain_arithmetic
 from cqs.backend.choosing import numbered
+from cqs.backend.modes import Modes
 from cqs.backend.threads import stopped_by
 from cqs.engines.turns import Accept, Turns
 from cqs.engines.uploads import DeviceSource, Uploads
@@ -73,10 +74,11 @@ class DeviceEngine:
         turns, stop = Turns(accept, drawn.tasks, most_ahead=2 * len(self.devices)), threading.Event()
         failures: list[BaseException] = []
         ended: SimpleQueue[None] = SimpleQueue()
+        modes = Modes.of_this_thread()
 
         def work(device: Device, name: str) -> None:
             try:
-                with stopped_by(stop), plain_arithmetic():
+                with stopped_by(stop), plain_arithmetic(), modes.entered():
                     self._run_on(device, name, drawn, worker, turns.add)
             except BaseException as error:
                 failures.append(error)
