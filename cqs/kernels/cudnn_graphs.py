@@ -135,9 +135,7 @@ def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, 
         return
     cupy = import_cupy()
     q, k, v = (_readable(cupy, array) for array in (q, k, v))
-    is_writable = lse.flags.c_contiguous and lse.data.ptr % _ALIGNED == 0  # some rows of a single head are unaligned
-    stats = lse if is_writable else cupy.empty(lse.shape, dtype=lse.dtype)
-    narrow = cupy.empty(out.shape, dtype=q.dtype)
+    narrow, stats = cupy.empty(out.shape, dtype=q.dtype), cupy.empty(lse.shape, dtype=lse.dtype)
     spec = Spec(dtype_name(q), Layout.of(q), Layout.of(k), Layout.of(v), float(scale), shape)
     with _lent(cupy) as (cudnn, runner):
         cudnn.set_stream(handle=runner.handle, stream=cupy.cuda.get_current_stream().ptr)
