@@ -4,6 +4,9 @@ Import this module only if torch is installed.
 """
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +15,9 @@ import pytest
 import torch
 from fake_cupy.machine import now
 from fake_cupy.ordering import Lane
+
+# In a process that has never used device 0, torch takes it for the current one, whatever other libraries select.
+_DEVICE_OF_TORCH = ContextVar("device", default=0)
 
 
 class FakeCudaTensor(torch.Tensor):
@@ -42,8 +48,19 @@ class FakeCudaTensor(torch.Tensor):
         assert isinstance(stream, int), "the consumer says which of its streams is to wait"
         if self.requires_grad:
             raise BufferError("Can't export tensors that require gradient, use tensor.detach()")
+        if self.device.index != _DEVICE_OF_TORCH.get():
+            raise BufferError("Can't export tensors on a different CUDA device index.")
         now().wait(now().lane(now().device, 0 if stream == 1 else stream), now().record(_lane_of_torch()))
         return self.as_subclass(torch.Tensor).__dlpack__()
+
+
+@contextmanager
+def _on_device(device: torch.device) -> Iterator[None]:
+    token = _DEVICE_OF_TORCH.set(device.index)
+    try:
+        yield
+    finally:
+        _DEVICE_OF_TORCH.reset(token)
 
 
 def _lane_of_torch() -> Lane:
@@ -74,6 +91,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return tensor_over(array)
 
     monkeypatch.setattr(torch.utils.dlpack, "from_dlpack", from_dlpack)
+    monkeypatch.setattr(torch.cuda, "device", _on_device)
     use_stream(monkeypatch, 0)
     return taken
 

@@ -50,6 +50,14 @@ def test_the_device_that_is_named_is_the_one_that_is_used(machine: Machine) -> N
         assert cupy.empty(8).data.device_id == 1
 
 
+def test_the_limit_of_the_default_pool_bounds_what_is_free(machine: Machine) -> None:
+    import cupy
+
+    taken = cupy.empty(1 << 20, np.uint8)
+    cupy.get_default_memory_pool().set_limit(size=3 << 20)  # as CUPY_GPU_MEMORY_LIMIT does
+    assert CudaDevice(0).free_bytes() == (3 << 20) - taken.nbytes
+
+
 def test_a_session_has_the_memory_that_it_is_given(machine: Machine) -> None:
     import cupy
 

@@ -160,6 +160,17 @@ def test_gradients_are_refused(cupy: ModuleType, taken: list[Any], name: str) ->
         cqs.attention(**tensors, backend="cupy")
 
 
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_tensor_whose_memory_was_freed_is_refused(cupy: ModuleType, taken: list[Any], first: int) -> None:  # noqa: F811
+    q, k, v = (on_device(cupy, x) for x in arrays())
+    freed = torch.ones(3, 90, 8).as_subclass(fake_cuda_tensor.FakeCudaTensor)
+    freed.owner = v.owner
+    freed = freed[first : first + 2]
+    freed.untyped_storage().resize_(0)
+    with pytest.raises(BackendError, match=r"`v` must be an array whose numbers can be read.*it has no memory"):
+        cqs.attention(q, k, freed, backend="cupy")
+
+
 def test_tensors_on_several_devices_are_refused(cupy: ModuleType, taken: list[Any]) -> None:  # noqa: F811
     q, k, v = arrays()
     here, there, on_cpu = on_device(cupy, q), on_device(cupy, v, device=0), torch.from_numpy(v)

@@ -79,10 +79,12 @@ class CudaDevice:
         return array_api_compat.cupy
 
     def free_bytes(self) -> int:
-        """Return the number of free bytes on the device, including unused memory in CuPy's pool."""
+        """Return the number of free bytes on the device, including unused memory in CuPy's pool, within its limit."""
         cupy = import_cupy()
         with cupy.cuda.Device(self.index):
-            return int(cupy.cuda.Device(self.index).mem_info[0] + cupy.get_default_memory_pool().free_bytes())
+            pool = cupy.get_default_memory_pool()
+            free = int(cupy.cuda.Device(self.index).mem_info[0] + pool.free_bytes())
+            return min(free, max(int(pool.get_limit() - pool.used_bytes()), 0)) if pool.get_limit() else free
 
     @contextmanager
     def opened(self, memory: int | None = None) -> Iterator["CudaSession"]:

@@ -188,11 +188,15 @@ def _cuda_tensor_as_cupy(tensor: Array) -> Array:
     import torch
 
     cupy = import_cupy()
-    if tensor.dtype != torch.bfloat16:
-        return cupy.from_dlpack(tensor.detach())
-    import ml_dtypes
+    # DLPack would hand out the address 0, and reading it ends all work on the device until the process exits
+    if tensor.numel() and tensor.data_ptr() in (0, tensor.storage_offset() * tensor.element_size()):
+        raise BufferError("it has no memory: it wraps other tensors, or was freed, as by `fully_shard`")
+    with torch.cuda.device(tensor.device):  # torch exports only from what it takes for the current device
+        if tensor.dtype != torch.bfloat16:
+            return cupy.from_dlpack(tensor.detach())
+        import ml_dtypes
 
-    return cupy.from_dlpack(tensor.detach().view(torch.int16)).view(ml_dtypes.bfloat16)
+        return cupy.from_dlpack(tensor.detach().view(torch.int16)).view(ml_dtypes.bfloat16)
 
 
 def cupy_as_tensor(array: Array) -> Array:
