@@ -17,7 +17,7 @@ from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
 from cqs.kernels import KERNELS, Region
 from cqs.kernels.blocks import row_blocks
 from cqs.kernels.numba.steps import table_of_steps
-from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, SlidingWindow
+from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -89,7 +89,9 @@ def test_large_blocks_are_exact_in_float32_for_any_number_of_workers(kernel: str
         (Blocks(np.eye(8, dtype=bool), 50), True),
         (Blocks(np.eye(8, dtype=bool), 50) & Causal(), True),
         (Blocks(np.eye(8, dtype=bool), 50) & Causal() & ~Blocks(np.eye(4, dtype=bool), 100), True),
-        (Blocks(np.eye(8, dtype=bool), 50) | Causal(), False),
+        (Blocks(np.eye(8, dtype=bool), 50) | Causal(), True),
+        ((Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70, 70)) & Causal(), True),
+        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20), False),
         (Causal(), False),
     ],
     ids=str,
@@ -127,12 +129,12 @@ def test_loads_are_even_and_count_the_visible_pairs() -> None:
 
 
 @pytest.mark.thinned(2)
-@pytest.mark.parametrize("size", [1, 64])
+@pytest.mark.parametrize(("size", "window"), [(1, 0), (64, 0), (64, 300)])
 @pytest.mark.parametrize("kernel", ["numba", "numpy"])
-def test_a_memory_budget_holds(kernel: str, size: int, tmp_path: Path) -> None:
+def test_a_memory_budget_holds(kernel: str, size: int, window: int, tmp_path: Path) -> None:
     n = 2048
     mask = Blocks(np.random.default_rng(0).random((n // size, 64)) < 0.1, (size, n // 64)) & Causal()
-    options = {"mask": mask, "memory": "16 MiB", "kernel": kernel}
+    options = {"mask": mask | SlidingWindow(window) if window else mask, "memory": "16 MiB", "kernel": kernel}
     plan, peak = measured(Call(((2, n, 32),) * 3, "float32", False, "file", options), tmp_path)
     assert peak <= plan.projected_bytes <= 16 << 20
 

@@ -91,6 +91,12 @@ class _Pair(Mask):
         """Return the edges of both masks."""
         return np.concatenate([self.left.edges(queries), self.right.edges(queries)], axis=1)
 
+    def count(self, rows: range, cols: range) -> int:
+        """Count inside and outside the blocks of block-sparse parts, if any; else pair by pair or by segments."""
+        from cqs.masks.cases import count_by_cases
+
+        return count_by_cases(self, rows, cols)
+
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
         pending = [self.right, self.left]
@@ -185,10 +191,10 @@ class And(_Pair):
         return self._classified(rows, cols, decisive=Coverage.EMPTY)
 
     def count(self, rows: range, cols: range) -> int:
-        """Return the count of one mask where the other hides nothing, else count pair by pair or by segments."""
+        """Return the count of one mask where the other hides nothing, else count what both show."""
         alone = self._alone(rows, cols)
         if alone is None:
-            return Mask.count(self, rows, cols)
+            return _Pair.count(self, rows, cols)
         return alone.count(rows, cols) * (math.prod(self.lead) // max(math.prod(alone.lead), 1))
 
     def _alone(self, rows: range, cols: range) -> Mask | None:

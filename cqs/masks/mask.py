@@ -20,10 +20,10 @@ from cqs.types import Booleans, Integers
 if TYPE_CHECKING:
     from cqs.masks.algebra import And, Not, Or
 
-__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
+__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
-_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
+MOST_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
 _FEW_ROWS = 256  # that are counted together
 _AT_FIRST = 1 << 12  # pairs that are evaluated first; most partly visible rectangles are recognised by then
 MOST_EVALUATED = 1 << 22  # most pairs, over all heads, of a rectangle that is evaluated to classify it
@@ -186,7 +186,7 @@ class Mask(ABC):
         """
         if not rows or not cols:
             return
-        step = max(_SEGMENTS // (self.edges(np.array([rows.start])).shape[1] + 1), 1)
+        step = max(MOST_SEGMENTS // (self.edges(np.array([rows.start])).shape[1] + 1), 1)
         for first in range(rows.start, rows.stop, step):
             yield self.segments_of(np.arange(first, min(first + step, rows.stop)), cols)
 
@@ -196,7 +196,7 @@ class Mask(ABC):
         Only for masks that have edges and are the same for all heads. For a query that sees no key, the first two are
         `cols.stop` and `cols.start`.
         """
-        step = max(_SEGMENTS // (self.edges(queries[:1]).shape[1] + 1), 1)
+        step = max(MOST_SEGMENTS // (self.edges(queries[:1]).shape[1] + 1), 1)
         parts = []
         for n in range(0, max(len(queries), 1), step):
             starts, stops, is_seen = self.segments_of(queries[n : n + step], cols)
@@ -248,7 +248,7 @@ class Mask(ABC):
             yield from ((starts[is_seen], stops[is_seen]) for starts, stops, is_seen in self.segments(rows, cols))
         elif self._has_short_spans(rows):
             heads = np.ndindex(*self.lead)
-            while some := list(islice(heads, _SEGMENTS // len(rows))):
+            while some := list(islice(heads, MOST_SEGMENTS // len(rows))):
                 starts, stops = self.spans_of(some, np.arange(rows.start, rows.stop), cols).reshape(2, -1)
                 yield starts, stops
         else:
