@@ -44,6 +44,7 @@ def main() -> None:
         "64 documents, causal": Documents(lengths) & Causal(),
         "6 % of blocks of 128": Blocks(layout, 128),
         "the same, causal": Blocks(layout, 128) & Causal(),
+        "the same, and a window": Blocks(layout, 128) & Causal() | SlidingWindow(1024),
     }
     cqs.attention(q[:, :9], k[:, :9], v[:, :9])  # warm-up: imports and compiles
     rows = []

@@ -25,11 +25,10 @@ _FAR = np.iinfo(np.int64).max
 def least_rows(region: Region) -> int:
     """Return the fewest rows that are worth a block of their own under a block-sparse mask; see `row_blocks`.
 
-    If `table_of_steps` cannot analyse them, each block takes as long as computing a few dozen rows. In a union, the
-    other mask may show many keys, which small blocks would compute slowly.
+    If `table_of_steps` cannot analyse them, each block takes as long as computing a few dozen rows.
     """
     cases = cases_of(region.mask)
-    return 1 if cases and (cases.outside is None or cases.blocks.query_step >= LEAST_STEP) else LEAST_STEP
+    return 1 if cases and (cases.outside is None or cases.outside.has_spans) else LEAST_STEP
 
 
 def segments_of_step(region: Region) -> int:
