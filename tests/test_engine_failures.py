@@ -1,9 +1,12 @@
 """Failures in a run are raised to the caller, and no threads or limits are left behind."""
 
+import gc
 import pickle
 import threading
 import time
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+import weakref
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -126,6 +129,46 @@ def test_a_function_that_dask_cannot_pickle_is_refused_with_the_reason() -> None
     x = np.ones((2, 64, 8), np.float32)
     with LikeDask(1) as pool, pytest.raises(OptionError, match=r"`engine` must be able to pickle .*'_thread.lock'"):
         cqs.attention(x, x, x, workers=3, engine=pool)
+
+
+class FailingDask:
+    """Like Dask's executor, it keeps the errors of its tasks, and reads the names of their functions."""
+
+    def __init__(self, error: Exception, **of_client: Any) -> None:
+        self._client = SimpleNamespace(nthreads=lambda: {"tcp://one": 1}, **of_client)
+        self.error, self.names = error, set[str]()
+
+    def submit(self, function: Any, *args: Any) -> Future[Any]:
+        self.names.add(function.__name__)
+        future: Future[Any] = Future()
+        future.set_exception(self.error)
+        return future
+
+
+def test_an_error_that_dask_keeps_does_not_keep_the_inputs() -> None:
+    executor, x = FailingDask(ZeroDivisionError("mine")), np.ones((2, 64, 8), np.float32)
+    with pytest.raises(ZeroDivisionError, match="mine"):
+        cqs.attention(x, x, x, engine=executor)
+    inputs = weakref.ref(x)
+    del x
+    gc.collect()
+    assert inputs() is None
+    assert executor.names == {"attention"}
+
+
+@pytest.mark.parametrize(
+    ("engine", "message"),
+    [
+        (FailingDask(KeyError(), status="closed"), "open, blocking client of Dask, got a closed one"),
+        (FailingDask(KeyError(), status="running", asynchronous=True), "got an asynchronous one"),
+        (FailingDask(AttributeError("Can't get attribute 'f' on <module>")), "that the workers can import"),
+        (SimpleNamespace(get_client=lambda: None), r"give its `get_client\(\)`"),
+    ],
+    ids=["closed", "asynchronous", "unknown function", "cluster"],
+)
+def test_mistakes_with_a_cluster_have_a_remedy(engine: Any, message: str) -> None:
+    with pytest.raises(OptionError, match=message):
+        cqs.attention(*np.ones((3, 2, 64, 8), np.float32), engine=engine)
 
 
 def test_no_task_of_a_thread_pool_runs_after_its_call_has_failed() -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from contextvars import Context, copy_context
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pickle import PicklingError
@@ -194,7 +195,7 @@ class ExecutorEngine:
 
         def pass_on() -> None:
             with _pickling():
-                result = pending[0].result()
+                result = _result_of(pending[0], self.executor)
             pending.popleft()
             if emit is not None:
                 for event in result.events:
@@ -236,6 +237,8 @@ class _InContext:
 
     function: Callable[..., TaskResult]
     context: Context | None = None
+
+    __name__ = "attention"  # Dask names a task without one by its `repr`, which formats all its arrays
 
     def __call__(self, *arguments: Any) -> TaskResult:
         return self.function(*arguments) if self.context is None else self.context.run(self.function, *arguments)
@@ -279,11 +282,26 @@ def _run_on_own_threads(
     return replace(result, events=tuple(events))
 
 
+def _result_of(future: Future[TaskResult], executor: Executor) -> TaskResult:
+    """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
+    if _dask_client(executor) is not None and (error := future.exception()) is not None:
+        raise copy(error).with_traceback(error.__traceback__) from error.__cause__
+    return future.result()
+
+
+def _dask_client(executor: Executor) -> Any:
+    """Return the `Client` of an executor of Dask, and None for other executors."""
+    client = getattr(executor, "_client", None)
+    return client if _has(client, "nthreads") else None
+
+
 def _n_workers(executor: Executor) -> int:
     """Return how many tasks an executor runs at a time; 0 if it does not tell, or has no workers yet."""
-    client = getattr(executor, "_client", None)  # of Dask's executor
-    if _has(client, "nthreads"):
-        return int(sum(client.nthreads().values()))  # type: ignore[union-attr]
+    if (client := _dask_client(executor)) is not None:
+        if getattr(client, "status", None) == "closed" or getattr(client, "asynchronous", False):
+            got = "a closed one" if client.status == "closed" else "an asynchronous one"
+            raise OptionError.of("engine", "be an open, blocking client of Dask", got, "give `Client(address)`")
+        return int(sum(client.nthreads().values()))
     counts = (getattr(executor, name, None) for name in ("num_workers", "_max_workers"))  # MPI's, and those of Python
     return next((n for n in counts if isinstance(n, int) and n > 0), 0)
 
@@ -294,7 +312,7 @@ def _pickling() -> Iterator[None]:
         yield
     except (PicklingError, AttributeError, TypeError) as error:
         reason = error.__cause__ if "Could not serialize" in str(error) else None  # Dask's error only names its graph
-        if reason is None and not re.match("can('t|not) (pickle|get local object)", str(error), re.IGNORECASE):
+        if reason is None and not re.match("(?i)can('t|not) (pickle|get local object|get attribute)", str(error)):
             raise
         reason = reason or error
         rule = "be able to pickle what its workers are to run"
@@ -324,7 +342,9 @@ def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
         return ExecutorEngine(cast(Executor, engine))
     if not _has(engine, "run"):
         rule = "be an engine from `cqs.engines` or a `concurrent.futures.Executor`"
-        raise OptionError.of("engine", rule, repr(engine), "leave it out to use this machine's threads")
+        is_cluster = _has(engine, "get_client")  # of Dask
+        remedy = "give its `get_client()`" if is_cluster else "leave it out to use this machine's threads"
+        raise OptionError.of("engine", rule, repr(engine), remedy)
     return engine
 
 
