@@ -83,10 +83,11 @@ for d in range(1, 7):
 assert len(differences) == 7
 
 # %% [markdown]
-# They do, each of the six in exactly one way. A set with all differences is a *difference cover* of $Z_W$. Its
-# *translates*, the set moved by 0 to W − 1 places, are a *cyclic quorum set*. (Bian and Somani's paper *CQS-Attention*
-# brought quorums to attention. It is "the paper" in these notebooks, and calls the cover an interest set.) A cover in
-# which each difference other than 0 occurs once is *perfect*: it reaches the lower bound.
+# They do, each of the six in exactly one way. A set with all differences is a *difference cover* of $Z_W$, the
+# numbers 0 to W − 1 modulo W. Its *translates*, the set moved by 0 to W − 1 places, are a *cyclic quorum set*, and the
+# set itself is their *base*. (Bian and Somani's paper *CQS-Attention* brought quorums to attention. It is "the paper"
+# in these notebooks, and calls the cover an interest set.) A cover in which each difference other than 0 occurs once is
+# *perfect*: it reaches the lower bound.
 #
 # The word quorum comes from distributed computing, where any two quorums of voters share a member. Here, any two
 # quorums share a group. This, too, follows from the differences.
@@ -212,8 +213,8 @@ assert [i + 13 for i in in_plane[:4]] == in_plane[4:]
 # %% [markdown]
 # ## The proof, line by line
 #
-# Each cover in this library comes with a proof. `certificate.steps()` lists its claims, each with a computation that
-# checks it. To read them:
+# Each cover in this library comes with a proof, its *certificate*. `certificate.steps()` lists its claims, each with a
+# computation that checks it. To read them:
 #
 # - q is a power $p^e$ of a prime p. Here p = 2 and e = 1, so the degree 3e is 3.
 # - GF(2), the *Galois field* of two elements, is the numbers 0 and 1 with sums and products modulo 2. GF(2)[x] is the

@@ -163,7 +163,8 @@ for before, after in zip(result.partials, again.partials, strict=True):
 print(f"{np.isnan(spoiled[0]).mean():.0%} of the tokens are NaN, and worker 2 did not notice")
 
 # %% [markdown]
-# This also shows why a failed task can simply run again, on any machine: it always gives the same result.
+# This also shows why a failed task can simply run again, on any machine: it gives the same result, up to
+# rounding if the processor is another.
 #
 # ## Checked by the library: stability
 #

@@ -29,18 +29,19 @@ from cqs.testing import assert_exact
 # ## A small example by hand
 #
 # A mask says which keys a query sees. *Causal*: query i sees keys 0 to i. A *sliding window* of 2: query i sees its own
-# key and the two before it. *Documents*: a query sees the keys of its own document. As matrices, with a row for each
-# query and a column for each key:
+# key and the two before it. *Documents*: a query sees the keys of its own document. *Sinks*: every query sees the
+# first keys. A *prefix*: the same, and it is causal after them. As matrices, with a row for each query and a column for
+# each key:
 
 # %%
 queries, keys = np.arange(6)[:, None], np.arange(6)
-for mask in (Causal(), SlidingWindow(2), Documents([2, 4])):
+for mask in (Causal(), SlidingWindow(2), Documents([2, 4]), Sinks(2), PrefixLM(3)):
     print(mask)
     print(mask.visible(queries, keys).astype(int))
 
 # %% [markdown]
-# A mask is not an array, but a rule. Rules are combined by *and*, *or* and *not*. With packed documents in a language
-# model, a query sees keys of the same document that are not later:
+# A mask is not an array, but a rule. Rules are combined by *and*, *or* and *not*, written `&`, `|` and `~`. With packed
+# documents in a language model, a query sees keys of the same document that are not later:
 
 # %%
 packed = Documents([2, 4]) & Causal()
@@ -172,14 +173,13 @@ assert max(balanced) <= max(fixed)
 for W in (7, 8, 13, 16, 20, 31):
     quorums = CyclicQuorumSet(W)
     n_holders = [len(quorums.holders(0, d)) for d in range(1, W)]
-    window, documents = (
-        cqs.plan(*[(1, n, 16)] * 3, workers=W, mask=each).loads() for each in (SlidingWindow(1000), mask)
-    )
+    plans = [cqs.plan(*[(1, n, 16)] * 3, workers=W, mask=x) for x in (SlidingWindow(799), SlidingWindow(4000), mask)]
+    narrow, wide, documents = (max(each.loads()) / np.mean(each.loads()) for each in plans)
     print(
-        f"W = {W:2}: {np.mean(n_holders):.2f} holders a pair; the largest load is {max(window) / np.mean(window):.2f} "
-        f"times the mean with a window, {max(documents) / np.mean(documents):.2f} with documents"
+        f"W = {W:2}: {np.mean(n_holders):.2f} holders a pair; the largest load is {narrow:.2f} times the mean with a "
+        f"window of a tenth, {wide:.2f} with one of half, {documents:.2f} with documents"
     )
-    assert max(window) < 1.05 * np.mean(window), "for a window of 1000 tokens"
+    assert narrow < 1.05
 
 # %% [markdown]
 # ## One step further: hidden means hidden

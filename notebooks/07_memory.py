@@ -205,8 +205,8 @@ legend = ax.legend()
 # All dots lie above their lines, since part of the budget is needed for the keys and values being read, for blocks of
 # scores, and for results. Also, the Scheduler takes what it predicts to be *fastest*.
 #
-# If M is only the memory that is left for queries and sums, the formula of tiles is exact: with R groups of queries,
-# M = 2N/R, and 2N + 4N²/M = 2N + 2RN.
+# If M is only the memory that is left for queries and sums, the formula of tiles is exact: with g groups of queries,
+# M = 2N/g, and 2N + 4N²/M = 2N + 2gN.
 
 # %%
 for budget, (quorums, tiles) in zip(budgets, pairs, strict=True):

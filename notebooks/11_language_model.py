@@ -94,7 +94,7 @@ for ax, (layer, head) in zip(axes, [(0, 0), (16, 0), (18, 8)], strict=True):
     plot.attention_heatmap(maps[layer, head], 600, 600, ax=ax).set_title(f"layer {layer}, head {head}")
 
 # %% [markdown]
-# ## Half of the attention goes to one token
+# ## In later layers, half of the attention goes to one token
 #
 # The third head is an extreme case, but not an exception. If all weights were equal, the first token would get 1.2 % of
 # the attention (exercise 1). It gets far more, as the left picture shows. The right one shows how long its value vector
@@ -189,7 +189,7 @@ for ax, (name, weights) in zip(axes, seen.items(), strict=True):
 # right, each block has a sink of its own: its first token. So what makes a sink? The first token of a text, and of a
 # block, is the only one that gets nothing but its own value from attention.
 #
-# Now we can answer the question. In most layers, about half of the attention goes to a sink. What the sink says does
+# Now we can answer the question. From layer 12 on, about half of the attention goes to a sink. What the sink says does
 # not matter, but there has to be one. Of the rest, the nearest tokens matter most: hiding all but 29 of them costs only
 # 0.6 nats.
 #

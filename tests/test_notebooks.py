@@ -253,7 +253,7 @@ def by(mask: Mask) -> Any:
         ("check_moved", 9.127, "2^30"),
         ("check_moved", 5, "9 passes"),
         ("check_moved", "much", "wants a number of GiB"),
-        ("check_ring", 5, "still moves less"),
+        ("check_ring", 5, "still passes on less"),
         ("check_ring", 7, "as much, and not more"),
         ("check_ring", 13, "fewer workers"),
         ("check_ring", 0, "at least 1"),

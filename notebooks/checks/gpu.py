@@ -30,7 +30,7 @@ def check_break_even(n_tokens: float) -> str | None:
     mistake = next((text for n, text in mistakes.items() if abs(n_tokens - n) < 1), None)
     if mistake is not None:
         return mistake
-    if abs(n_tokens - _BREAK_EVEN) <= 1:
+    if -1e-6 <= n_tokens - _BREAK_EVEN <= 1:
         return None
     if not 1 <= n_tokens < 1e9:
         return "That is no length of a sequence. What is 4N/(3ms) to be?"

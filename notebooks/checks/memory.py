@@ -50,7 +50,7 @@ def check_ring(n_workers: int) -> str | None:
     if ring == quorums:
         return f"{comparison}: as much, and not more."
     if ring < quorums:
-        return f"{comparison}. So the ring still moves less."
+        return f"{comparison}. So the ring still passes on less."
     fewer = next((W for W in range(1, n_workers) if _rows(W)[0] > _rows(W)[1]), None)
     if fewer is not None:
         return f"{comparison}. That is more, but the ring passes more with fewer workers, too."

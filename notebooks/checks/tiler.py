@@ -54,6 +54,9 @@ def check_merge(merge: Callable[[Pair, Pair], Pair]) -> str | None:
         ((7, 2.0), (0, -_INF), (7, 2.0), "(0, -inf) has seen no key, and must change nothing."),
         ((0, -_INF), (7, 2.0), (7, 2.0), "(0, -inf) has seen no key, and must change nothing, on the left as well."),
         ((0, -_INF), (0, -_INF), (0, -_INF), "neither side has seen a key: -inf - (-inf) is NaN. Treat it apart."),
+        ((0, 0.0), (10, 0.0), (5, log(2)), "an output of 0 has a weight, and so has an lse of 0: only -inf has none."),
+        ((10, 0.0), (0, 0.0), (5, log(2)), "an output of 0 has a weight, on the right as well."),
+        ((-1, 0.0), (3, 0.0), (1, log(2)), "outputs may be negative: only the weights have a logarithm."),
     ]
     for a, b, expected, remark in cases:
         with np.errstate(all="ignore"):
