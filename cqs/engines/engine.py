@@ -284,9 +284,13 @@ def _run_on_own_threads(
 
 def _result_of(future: Future[TaskResult], executor: Executor) -> TaskResult:
     """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
-    if _dask_client(executor) is not None and (error := future.exception()) is not None:
-        raise copy(error).with_traceback(error.__traceback__) from error.__cause__
-    return future.result()
+    try:
+        return future.result()
+    except Exception as error:
+        if _dask_client(executor) is None:
+            raise
+        traceback, error.__traceback__ = error.__traceback__, None
+        raise copy(error).with_traceback(traceback) from error.__cause__
 
 
 def _dask_client(executor: Executor) -> Any:
