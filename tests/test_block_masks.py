@@ -1,6 +1,7 @@
 """Block-sparse masks see what their layout says, for any sizes, and are computed in its blocks."""
 
 import pickle
+from operator import and_, or_
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,8 @@ import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
 from cqs.kernels import KERNELS, Region
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba.steps import table_of_steps
-from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, Sinks, SlidingWindow
+from cqs.kernels.numba.steps import least_rows, tables_of_steps
+from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, Ranges, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -100,9 +101,10 @@ def test_rows_are_cut_where_blocks_end_and_their_table_has_only_visible_keys(mas
     region = Region((range(30, 400),), (range(10, 400),), mask)
     blocks = row_blocks(region, 512, 512)
     assert [rows.start for rows in blocks] == ([0, *range(20, 370, 50)] if mask.query_step else [0])
-    table = table_of_steps(region, [390], blocks, 10**6)
-    assert (table is not None) == is_fast
-    if table is not None:
+    tables = tables_of_steps(region, [390], blocks, 10**6, 1000)
+    assert (tables is not None) == is_fast
+    for table in tables or ():
+        assert table.bounds.nbytes <= 1000
         for first, stop, piece, end in table.blocks.tolist():
             seen = mask.block(range(30 + first, 30 + stop), range(10, 400)).any(axis=0)
             assert table.pieces[piece:end, 2].sum() == seen.sum()
@@ -137,6 +139,29 @@ def test_a_memory_budget_holds(kernel: str, size: int, window: int, tmp_path: Pa
     options = {"mask": mask | SlidingWindow(window) if window else mask, "memory": "16 MiB", "kernel": kernel}
     plan, peak = measured(Call(((2, n, 32),) * 3, "float32", False, "file", options), tmp_path)
     assert peak <= plan.projected_bytes <= 16 << 20
+
+
+@pytest.mark.parametrize("join", [and_, or_])
+def test_a_memory_budget_holds_if_rows_see_other_parts_of_many_small_blocks(join: Any, tmp_path: Path) -> None:
+    rng, n_queries, n_keys = np.random.default_rng(0), 128, 1 << 15
+    starts = rng.integers(0, n_keys // 2, n_queries)
+    mask = join(Blocks(rng.random((1, n_keys)) < 0.5, (256, 1)), Ranges(starts, starts + n_keys // 2))
+    shapes = (1, n_queries, 8), (1, n_keys, 8), (1, n_keys, 8)
+    plan, peak = measured(Call(shapes, "float32", False, "file", {"mask": mask, "memory": "16 MiB"}), tmp_path)
+    assert peak <= plan.projected_bytes
+
+
+def test_blocks_with_many_bounds_are_exact_in_several_tables() -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = rng.standard_normal((3, 1, 2048, 8), dtype=np.float32)
+    mask = Blocks(rng.random((32, 1024)) < 0.3, (64, 2)) | SlidingWindow(100)
+    assert_exact(cqs.attention(q, k, v, mask=mask), q, k, v, mask=mask)
+
+
+def test_small_blocks_of_rows_are_joined_if_they_cannot_be_analysed_together() -> None:
+    blocks, window = Blocks(np.eye(8, dtype=bool), 8), SlidingWindow(9)
+    masks = blocks & window, blocks | window, blocks | window | Sinks(2), blocks & window | Sinks(2)
+    assert [least_rows(Region((range(64),), (range(64),), mask)) for mask in masks] == [1, 1, 64, 64]
 
 
 def test_a_job_resumes_with_the_same_layout_only(tmp_path: Path) -> None:

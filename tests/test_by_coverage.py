@@ -88,7 +88,7 @@ def test_keys_that_stream_by_a_diagonal_want_two_graphs() -> None:
 def test_it_does_not_matter_how_many_rows_are_looked_at_together(case: tuple[Region, list[int]], n: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         expected = cut_by_coverage(*case)
-        patch.setattr(mask_module, "_SEGMENTS", n)
+        patch.setattr(mask_module, "MOST_SEGMENTS", n)
         assert cut_by_coverage(*case) == expected
 
 

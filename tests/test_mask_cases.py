@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, NoMask, Sinks, SlidingWindow
-from cqs.masks.cases import cases_of
+from cqs.masks.cases import Cases, cases_of
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -45,7 +45,7 @@ def test_a_mask_is_its_cases_and_they_count_its_pairs(mask: Mask, rows: range, c
     mask = mask.bind((B,), H, N, N)
     cases, seen = cases_of(mask), pairs(mask)
     assert cases is not None
-    assert np.array_equal(np.where(*map(pairs, cases)), seen)
+    assert np.array_equal(np.where(pairs(cases.blocks), pairs(cases.inside), pairs(cases.outside)), seen)
     assert mask.count(rows, cols) * B * H == seen[..., rows, :][..., cols].sum() * np.prod(mask.lead)
 
 
@@ -61,7 +61,7 @@ def test_attention_and_its_gradients_are_exact(mask: Mask, workers: int, bias: A
 
 def test_a_window_under_a_causal_mask_is_what_remains_outside_the_blocks() -> None:
     layout, window = random_blocks(0, (), (64, 64)), SlidingWindow(20, 20)
-    assert cases_of((layout | window) & Causal()) == (layout, Causal(), window & Causal())
+    assert cases_of((layout | window) & Causal()) == Cases(layout, Causal(), window & Causal())
     assert cases_of(window & Causal()) is cases_of(layout & np.ones((N, N), bool)) is None
 
 

@@ -6,7 +6,7 @@ two are asked separately, and no query is asked about all edges.
 """
 
 import math
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -18,7 +18,8 @@ from cqs.types import Integers
 __all__ = ["Cases", "cases_of", "count_by_cases"]
 
 
-class Cases(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Cases:
     """The mask `blocks & inside | ~blocks & outside`, where a case that is None shows nothing."""
 
     blocks: Mask
@@ -37,7 +38,7 @@ def cases_of(mask: Mask) -> Cases | None:
         return Cases(mask, NoMask(), None)
     if isinstance(mask, Not):
         cases = cases_of(mask.mask)
-        return cases and Cases(cases.blocks, _complement(cases.inside), _complement(cases.outside))
+        return None if cases is None else Cases(cases.blocks, _complement(cases.inside), _complement(cases.outside))
     if not isinstance(mask, And | Or):
         return None
     left, right = cases_of(mask.left), cases_of(mask.right)
@@ -47,15 +48,17 @@ def cases_of(mask: Mask) -> Cases | None:
         return Cases(left.blocks | right.blocks, NoMask(), _either(left.outside, right.outside))
     cases, other = (left, mask.right) if left else (right, mask.left)
     join = _both if isinstance(mask, And) else _either
-    return cases and Cases(cases.blocks, join(cases.inside, other), join(cases.outside, other))
+    return None if cases is None else Cases(cases.blocks, join(cases.inside, other), join(cases.outside, other))
 
 
 def count_by_cases(mask: Mask, rows: range, cols: range) -> int:
-    """Return `mask.count`, in O(rows + blocks) if the mask has cases."""
+    """Return `mask.count`, in O(rows + blocks) if the mask has cases, and these have no blocks."""
     cases = cases_of(mask)
     if cases is None or not rows or not cols or not math.prod(mask.lead):
         return Mask.count(mask, rows, cols)
-    blocks, inside, outside = cases
+    blocks, inside, outside = cases.blocks, cases.inside, cases.outside
+    if any(case is not None and case.query_step for case in (inside, outside)):
+        return Mask.count(mask, rows, cols)
     if outside is not None:
         parts = [where & case for where, case in ((blocks, inside), (~blocks, outside)) if case is not None]
         return sum(part.count(rows, cols) * (math.prod(mask.lead) // math.prod(part.lead)) for part in parts)

@@ -10,7 +10,7 @@ import numpy as np
 from cqs.kernels.blocks import columns_seen, in_chunks
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
-from cqs.kernels.numba.steps import segments_of_step, table_of_steps
+from cqs.kernels.numba.steps import segments_of_step, tables_of_steps
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
@@ -120,9 +120,11 @@ class BlockTables:
             yield from self._of_some(together)
 
     def _of_some(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
-        table = table_of_steps(self.region, self.sizes, blocks, self.most_keys)
-        if table is None:
-            table = table_of_spans(self.region, self.sizes, blocks, self.most_keys)
+        tables = tables_of_steps(self.region, self.sizes, blocks, self.most_keys, self.most_bytes)
+        if tables is not None:
+            yield from tables
+            return
+        table = table_of_spans(self.region, self.sizes, blocks, self.most_keys)
         if table is None and not self.region.mask.has_edges and self._is_small:
             table = table_of_pairs(self.region, [self.region.mask], blocks, MOST_PAIRS)
         yield from [table] if table is not None else self._one_by_one(blocks)
