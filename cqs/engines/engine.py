@@ -3,18 +3,15 @@
 import multiprocessing
 import os
 import platform
-import re
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from contextvars import Context, copy_context
-from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pickle import PicklingError
 from time import perf_counter, time
 from typing import Any, NamedTuple, Protocol, TypedDict, cast
 
@@ -22,6 +19,7 @@ from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
 from cqs.backend.modes import Modes
 from cqs.backend.threads import compute_threads, own_threads, stopped_by
 from cqs.checks import whole_number
+from cqs.engines.executors import explained_pickling, has_method, n_workers_of, result_of
 from cqs.engines.turns import Accept, Turns
 from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
@@ -162,16 +160,16 @@ class ExecutorEngine:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_may_grow", self.in_flight is None)
-        if _has(self.executor, "get_executor"):  # Dask's `Client`; pure tasks are hashed, and shared with other calls
+        if has_method(self.executor, "get_executor"):  # Dask's `Client`; pure tasks are hashed, and shared among calls
             object.__setattr__(self, "executor", self.executor.get_executor(pure=False))  # type: ignore[attr-defined]
-        if not _has(self.executor, "submit"):
+        if not has_method(self.executor, "submit"):
             rule, remedy = "be a `concurrent.futures.Executor`", "as in `ExecutorEngine(ThreadPoolExecutor(4))`"
             raise OptionError.of("executor", rule, repr(self.executor), remedy)
         module = sys.modules.get("concurrent.futures.interpreter")  # since Python 3.14
         if module is not None and isinstance(self.executor, module.InterpreterPoolExecutor):
             rule, remedy = "not use subinterpreters, which cannot import NumPy", "use a pool of threads or processes"
             raise OptionError.of("executor", rule, type(self.executor).__name__, remedy)
-        in_flight = 2 * (_n_workers(self.executor) or available_cpus()) if self.in_flight is None else self.in_flight
+        in_flight = 2 * (n_workers_of(self.executor) or available_cpus()) if self.in_flight is None else self.in_flight
         object.__setattr__(self, "in_flight", whole_number("in_flight", in_flight, 1, "leave it out for two a worker"))
         remedy = "leave it out if the executor has a worker for each CPU"
         object.__setattr__(self, "threads", whole_number("threads", self.threads, 1, remedy))
@@ -179,7 +177,7 @@ class ExecutorEngine:
     @property
     def n_workers(self) -> int:
         """Number of tasks that are computed at the same time; half of `in_flight` if the executor does not tell."""
-        return min(_n_workers(self.executor) or -(-self.in_flight // 2), self.in_flight)
+        return min(n_workers_of(self.executor) or -(-self.in_flight // 2), self.in_flight)
 
     def run(self, plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int] | None = None) -> None:
         """Run tasks and pass on their results in the plan's order. Events of a task are emitted when it is done.
@@ -194,8 +192,8 @@ class ExecutorEngine:
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
         def pass_on() -> None:
-            with _pickling():
-                result = _result_of(pending[0], self.executor)
+            with explained_pickling():
+                result = result_of(pending[0], self.executor)
             pending.popleft()
             if emit is not None:
                 for event in result.events:
@@ -206,7 +204,7 @@ class ExecutorEngine:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
                 run = partial(_run_on_own_threads, caller, Modes.of_this_thread(), stop, sent.for_task(task))
-                with _pickling():  # Dask pickles here, other executors later
+                with explained_pickling():  # Dask pickles here, other executors later
                     pending.append(self.executor.submit(_InContext(run, copy_context()), task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
                 while len(pending) >= most:
@@ -221,7 +219,8 @@ class ExecutorEngine:
 
     def _most_in_flight(self, setting: Setting) -> int:
         in_flight = min(self.in_flight, max(setting.in_flight, setting.threads * setting.is_advice))
-        return max(in_flight, 2 * _n_workers(self.executor)) if self._may_grow and setting.memory is None else in_flight
+        may_grow = self._may_grow and setting.memory is None
+        return max(in_flight, 2 * n_workers_of(self.executor)) if may_grow else in_flight
 
 
 class _LocalEvent(threading.Event):
@@ -282,49 +281,6 @@ def _run_on_own_threads(
     return replace(result, events=tuple(events))
 
 
-def _result_of(future: Future[TaskResult], executor: Executor) -> TaskResult:
-    """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
-    try:
-        return future.result()
-    except Exception as error:
-        if _dask_client(executor) is None:
-            raise
-        traceback, error.__traceback__ = error.__traceback__, None
-        raise copy(error).with_traceback(traceback) from error.__cause__
-
-
-def _dask_client(executor: Executor) -> Any:
-    """Return the `Client` of an executor of Dask, and None for other executors."""
-    client = getattr(executor, "_client", None)
-    return client if _has(client, "nthreads") else None
-
-
-def _n_workers(executor: Executor) -> int:
-    """Return how many tasks an executor runs at a time; 0 if it does not tell, or has no workers yet."""
-    if (client := _dask_client(executor)) is not None:
-        if getattr(client, "status", None) == "closed" or getattr(client, "asynchronous", False):
-            got = "a closed one" if client.status == "closed" else "an asynchronous one"
-            raise OptionError.of("engine", "be an open, blocking client of Dask", got, "give `Client(address)`")
-        return int(sum(client.nthreads().values()))
-    counts = (getattr(executor, name, None) for name in ("num_workers", "_max_workers"))  # MPI's, and those of Python
-    return next((n for n in counts if isinstance(n, int) and n > 0), 0)
-
-
-@contextmanager
-def _pickling() -> Iterator[None]:
-    try:
-        yield
-    except (PicklingError, AttributeError, TypeError) as error:
-        reason = error.__cause__ if "Could not serialize" in str(error) else None  # Dask's error only names its graph
-        if reason is None and not re.match("(?i)can('t|not) (pickle|get local object|get attribute)", str(error)):
-            raise
-        reason = reason or error
-        rule = "be able to pickle what its workers are to run"
-        remedy = "define the functions of a `score_mod` or `Predicate` with `def`, at the top of a module"
-        remedy += " that the workers can import"
-        raise OptionError.of("engine", rule, f"{type(reason).__name__}: {reason}", remedy) from error
-
-
 def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
     """Return the engine for an `engine=` argument of a call with these queries, as the caller gave them.
 
@@ -340,20 +296,16 @@ def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
         return LocalEngine(usual_threads(q))
     if (
         isinstance(engine, Executor)
-        or _has(engine, "get_executor")
-        or (_has(engine, "submit") and not _has(engine, "run"))
+        or has_method(engine, "get_executor")
+        or (has_method(engine, "submit") and not has_method(engine, "run"))
     ):
         return ExecutorEngine(cast(Executor, engine))
-    if not _has(engine, "run"):
+    if not has_method(engine, "run"):
         rule = "be an engine from `cqs.engines` or a `concurrent.futures.Executor`"
-        is_cluster = _has(engine, "get_client")  # of Dask
+        is_cluster = has_method(engine, "get_client")  # of Dask
         remedy = "give its `get_client()`" if is_cluster else "leave it out to use this machine's threads"
         raise OptionError.of("engine", rule, repr(engine), remedy)
     return engine
-
-
-def _has(engine: object, method: str) -> bool:
-    return not isinstance(engine, type) and callable(getattr(engine, method, None))
 
 
 class Concurrency(TypedDict):
