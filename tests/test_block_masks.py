@@ -151,17 +151,28 @@ def test_a_memory_budget_holds_if_rows_see_other_parts_of_many_small_blocks(join
     assert peak <= plan.projected_bytes
 
 
-def test_blocks_with_many_bounds_are_exact_in_several_tables() -> None:
-    rng = np.random.default_rng(0)
+def test_blocks_with_many_bounds_are_exact_in_several_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("numba")
+    rng, n_tables = np.random.default_rng(0), []
+
+    def counted(*arguments: Any) -> Any:
+        tables = list(tables_of_steps(*arguments) or ())
+        n_tables.append(len(tables))
+        return iter(tables) if tables else None
+
+    monkeypatch.setattr("cqs.kernels.numba.seen.tables_of_steps", counted)
     q, k, v = rng.standard_normal((3, 1, 2048, 8), dtype=np.float32)
-    mask = Blocks(rng.random((32, 1024)) < 0.3, (64, 2)) | SlidingWindow(100)
+    starts = rng.integers(0, 400, 2048)
+    mask = Blocks(rng.random((32, 1024)) < 0.3, (64, 2)) | Ranges(starts, starts + 400)
     assert_exact(cqs.attention(q, k, v, mask=mask), q, k, v, mask=mask)
+    assert max(n_tables) > 1
 
 
 def test_small_blocks_of_rows_are_joined_if_they_cannot_be_analysed_together() -> None:
     blocks, window = Blocks(np.eye(8, dtype=bool), 8), SlidingWindow(9)
     masks = blocks & window, blocks | window, blocks | window | Sinks(2), blocks & window | Sinks(2)
-    assert [least_rows(Region((range(64),), (range(64),), mask)) for mask in masks] == [1, 1, 64, 64]
+    masks += blocks & (window | Sinks(2)), ~(blocks | window)
+    assert [least_rows(Region((range(64),), (range(64),), mask)) for mask in masks] == [1, 1, 64, 64, 64, 64]
 
 
 def test_a_job_resumes_with_the_same_layout_only(tmp_path: Path) -> None:

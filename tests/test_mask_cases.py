@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, NoMask, Sinks, SlidingWindow
-from cqs.masks.cases import Cases, cases_of
+from cqs.masks.algebra import cases_of
+from cqs.masks.cases import Cases
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 

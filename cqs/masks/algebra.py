@@ -11,13 +11,14 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.masks.bands import Causal, NoMask, PrefixLM, Sinks
+from cqs.masks.cases import Cases, count_by_cases
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
 from cqs.masks.padding import KeyLengths
 from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Not", "Or", "intersection", "operands_of", "outline_of"]
+__all__ = ["And", "Not", "Or", "cases_of", "intersection", "operands_of", "outline_of"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 _OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
@@ -93,9 +94,7 @@ class _Pair(Mask):
 
     def count(self, rows: range, cols: range) -> int:
         """Count inside and outside the blocks of block-sparse parts, if any; else pair by pair or by segments."""
-        from cqs.masks.cases import count_by_cases
-
-        return count_by_cases(self, rows, cols)
+        return count_by_cases(self, cases_of(self), rows, cols)
 
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
@@ -358,6 +357,20 @@ class Not(Mask):
 def operands_of(mask: object) -> tuple[Mask, ...]:
     """Return what `&`, `|` or `~` has made a mask of, which are the arguments of its class; else ()."""
     return (mask.left, mask.right) if isinstance(mask, _Pair) else (mask.mask,) if isinstance(mask, Not) else ()
+
+
+def cases_of(mask: Mask) -> Cases | None:
+    """Split a mask with blocks and edges into its cases, which keep any blocks that cannot be joined; else None."""
+    if not mask.query_step or not mask.has_edges:
+        return None
+    parts = sorted(operands_of(mask), key=lambda part: not part.query_step)
+    if not parts:
+        return Cases(mask, NoMask(), None)
+    cases = cases_of(parts[0])
+    assert cases is not None, "the first part has blocks"
+    if isinstance(mask, Not):
+        return cases.complement()
+    return (cases.intersection if isinstance(mask, And) else cases.union)(parts[1], cases_of(parts[1]))
 
 
 def intersection(masks: Sequence[Mask]) -> Mask:

@@ -10,60 +10,56 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from cqs.masks.algebra import And, Not, Or, operands_of
 from cqs.masks.bands import NoMask
 from cqs.masks.mask import MOST_SEGMENTS, Mask
 from cqs.types import Integers
 
-__all__ = ["Cases", "cases_of", "count_by_cases"]
+__all__ = ["Cases", "count_by_cases"]
 
 
 @dataclass(frozen=True, slots=True)
 class Cases:
-    """The mask `blocks & inside | ~blocks & outside`, where a case that is None shows nothing."""
+    """The mask `blocks & inside | ~blocks & outside`. If `outside` is None, nothing is seen there."""
 
     blocks: Mask
-    inside: Mask | None
+    inside: Mask
     outside: Mask | None
 
+    @property
+    def shown(self) -> tuple[Mask, ...]:
+        """The cases that may show something."""
+        return (self.inside,) if self.outside is None else (self.inside, self.outside)
 
-def cases_of(mask: Mask) -> Cases | None:
-    """Split a mask into its cases. Return None if it has no blocks, or no edges.
+    def complement(self) -> "Cases":
+        """Return the cases of the complement."""
+        outside = NoMask() if self.outside is None else ~self.outside
+        if self.inside.hides_nothing:
+            return Cases(~self.blocks, outside, None)
+        return Cases(self.blocks, ~self.inside, outside)
 
-    A case contains block-sparse masks itself if they cannot all be joined into one.
-    """
-    if not mask.query_step or not mask.has_edges:
-        return None
-    if _is_blocks(mask):
-        return Cases(mask, NoMask(), None)
-    if isinstance(mask, Not):
-        cases = cases_of(mask.mask)
-        return None if cases is None else Cases(cases.blocks, _complement(cases.inside), _complement(cases.outside))
-    if not isinstance(mask, And | Or):
-        return None
-    left, right = cases_of(mask.left), cases_of(mask.right)
-    if left and right and isinstance(mask, And) and left.outside is None and right.outside is None:
-        return Cases(left.blocks & right.blocks, _both(left.inside, right.inside), None)
-    if left and right and isinstance(mask, Or) and _shows_all(left.inside) and _shows_all(right.inside):
-        return Cases(left.blocks | right.blocks, NoMask(), _either(left.outside, right.outside))
-    cases, other = (left, mask.right) if left else (right, mask.left)
-    join = _both if isinstance(mask, And) else _either
-    return None if cases is None else Cases(cases.blocks, join(cases.inside, other), join(cases.outside, other))
+    def intersection(self, other: Mask, cases: "Cases | None") -> "Cases":
+        """Return the cases of the intersection with another mask, which may have `cases` too."""
+        if cases is not None and self.outside is None and cases.outside is None:
+            return Cases(self.blocks & cases.blocks, _both(self.inside, cases.inside), None)
+        outside = None if self.outside is None else _both(self.outside, other)
+        return Cases(self.blocks, _both(self.inside, other), outside)
+
+    def union(self, other: Mask, cases: "Cases | None") -> "Cases":
+        """Return the cases of the union with another mask, which may have `cases` too."""
+        if cases is not None and self.inside.hides_nothing and cases.inside.hides_nothing:
+            outside = self.outside if cases.outside is None else _either(self.outside, cases.outside)
+            return Cases(self.blocks | cases.blocks, NoMask(), outside)
+        return Cases(self.blocks, _either(self.inside, other), _either(self.outside, other))
 
 
-def count_by_cases(mask: Mask, rows: range, cols: range) -> int:
-    """Return `mask.count`, in O(rows + blocks) if the mask has cases, and these have no blocks."""
-    cases = cases_of(mask)
-    if cases is None or not rows or not cols or not math.prod(mask.lead):
+def count_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range) -> int:
+    """Return `mask.count`, in O(rows + blocks) if the mask has `cases`, and these have no blocks."""
+    if cases is None or any(case.query_step for case in cases.shown) or not (rows and cols and math.prod(mask.lead)):
         return Mask.count(mask, rows, cols)
-    blocks, inside, outside = cases.blocks, cases.inside, cases.outside
-    if any(case is not None and case.query_step for case in (inside, outside)):
-        return Mask.count(mask, rows, cols)
-    if outside is not None:
-        parts = [where & case for where, case in ((blocks, inside), (~blocks, outside)) if case is not None]
+    blocks, inside = cases.blocks, cases.inside
+    if cases.outside is not None:
+        parts = blocks & inside, ~blocks & cases.outside
         return sum(part.count(rows, cols) * (math.prod(mask.lead) // math.prod(part.lead)) for part in parts)
-    if inside is None:
-        return 0
     if not mask.is_shared:
         return Mask.count(mask, rows, cols)  # which asks each head
     of_step, of_query = (part.edges(np.array([rows.start])).shape[1] + 1 for part in (blocks, inside))
@@ -94,27 +90,9 @@ def _count_inside(blocks: Mask, inside: Mask, queries: Integers, cols: range) ->
     return seen_before(ends[1]) - seen_before(ends[0])
 
 
-def _is_blocks(mask: Mask) -> bool:
-    """Whether a mask consists of block-sparse masks alone."""
-    parts = operands_of(mask)
-    return all(map(_is_blocks, parts)) if parts else mask.query_step > 0
-
-
-def _shows_all(mask: Mask | None) -> bool:
-    return mask is not None and mask.hides_nothing
-
-
-def _complement(mask: Mask | None) -> Mask | None:
-    return NoMask() if mask is None else None if mask.hides_nothing else ~mask
-
-
-def _both(one: Mask | None, other: Mask | None) -> Mask | None:
-    if one is None or other is None:
-        return None
+def _both(one: Mask, other: Mask) -> Mask:
     return other if one.hides_nothing else one if other.hides_nothing else one & other
 
 
-def _either(one: Mask | None, other: Mask | None) -> Mask | None:
-    if one is None or other is None:
-        return other if one is None else one
-    return NoMask() if one.hides_nothing or other.hides_nothing else one | other
+def _either(one: Mask | None, other: Mask) -> Mask:
+    return other if one is None or other.hides_nothing else one if one.hides_nothing else one | other

@@ -14,7 +14,8 @@ import numpy as np
 
 from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
-from cqs.masks.cases import Cases, cases_of
+from cqs.masks.algebra import cases_of
+from cqs.masks.cases import Cases
 from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
 
@@ -34,10 +35,8 @@ def least_rows(region: Region) -> int:
     if cases is None:
         return LEAST_STEP
     step = cases.blocks.query_step
-    if cases.outside is None or step >= LEAST_STEP:
-        return 1
-    has_spans = cases.outside.has_spans and (cases.inside is None or cases.inside.has_spans)
-    return 1 if has_spans and step >= _LEAST_STEP_OF_UNIONS else LEAST_STEP
+    is_fast = all(case.has_spans for case in cases.shown) and (cases.outside is None or step >= _LEAST_STEP_OF_UNIONS)
+    return 1 if is_fast or step >= LEAST_STEP else LEAST_STEP
 
 
 def segments_of_step(region: Region) -> int:
