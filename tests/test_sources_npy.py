@@ -9,6 +9,7 @@ import sys
 import threading
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from systems import link, needs_unix
 
 import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, SourceError
-from cqs.sources import NpyInput, npy, open_inputs
+from cqs.sources import NpyInput, open_inputs
 from cqs.testing import assert_exact
 from cqs.verify import verify_rows
 
@@ -236,13 +237,9 @@ def test_a_source_goes_to_another_process_as_a_path(files: list[Path]) -> None:
     source = NpyInput(files[0])
     sent = pickle.dumps(source)
     assert len(sent) < 500 + len(str(files[0]))
-    npy._reopened.cache_clear()
     for again in (pickle.loads(sent), pickle.loads(sent)):
         np.testing.assert_array_equal(again.read(None, 3, 8), X[..., 3:8, :])
         again.close()
-    assert npy._reopened.cache_info().misses == 1, "a process opens it once"
-    npy._reopened(str(files[0]), source.stamp).close()
-    npy._reopened.cache_clear()
     with files[0].open("r+b") as file:
         file.write(b"\x93")
     os.utime(files[0], ns=(1, 1))
@@ -268,13 +265,18 @@ def test_other_processes_need_neither_the_same_folder_nor_the_same_inode(
     monkeypatch.chdir("/")
     again = pickle.loads(sent)
     np.testing.assert_array_equal(again.read(None, 3, 8), X[..., 3:8, :])
-    if suffix == "npy":
-        npy._reopened(str(tmp_path / path), source.q.stamp).close()
-        npy._reopened.cache_clear()
     shutil.rmtree(tmp_path)
     again = pickle.loads(sent)  # an error here would end the connection to a Dask worker, and the run would hang
     with pytest.raises(SourceError, match=r"cannot be read: .*check the path"):
         again.read(None, 3, 8)
+
+
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files that Linux has")
+def test_an_idle_worker_holds_no_file(files: list[Path]) -> None:
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        cqs.attention(*files, workers=3, engine=pool)
+        held = {x.resolve() for x in Path(f"/proc/{pool.submit(os.getpid).result()}/fd").iterdir()}
+    assert held.isdisjoint(x.resolve() for x in files)
 
 
 def test_processes_read_files(processes: ProcessPoolExecutor, files: list[Path], tmp_path: Path) -> None:

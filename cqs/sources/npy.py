@@ -6,9 +6,10 @@ truncated file would kill the process.
 
 import os
 import platform
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property
 from itertools import product
 from math import prod
 from operator import mul
@@ -124,9 +125,12 @@ class NpyInput:
         return _Elsewhere, (self.place, self.stamp, self.shape, self.dtype)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Elsewhere:
-    """An `NpyInput` that was sent to this process. It is opened by `read`, whose errors reach the caller."""
+    """An `NpyInput` that was sent to this process. It is opened by `read`, whose errors reach the caller.
+
+    The file is closed when the task lets go of this object, so an idle worker does not keep a deleted file on the disk.
+    """
 
     path: str
     stamp: Stamp
@@ -139,22 +143,21 @@ class _Elsewhere:
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads. See `NpyInput.read`."""
         try:
-            return _reopened(self.path, self.stamp).read(lead, start, stop)
+            return self._opened.read(lead, start, stop)
         except SourceError as error:
             raise SourceError(f"{error} (on {platform.node()})") from None
 
     def close(self) -> None:
-        """Do nothing: the file stays open for the next task."""
+        """Do nothing: the caller has opened nothing."""
 
-
-@lru_cache(maxsize=8)  # a process opens the file once, not for each task
-def _reopened(path: str, stamp: Stamp) -> NpyInput:
-    """Open a file in another process."""
-    opened = NpyInput(path)
-    if opened.stamp[:2] != stamp[:2]:  # the inode of a copy differs
-        opened.close()
-        raise changed_error(path, stamp.difference(opened.stamp))
-    return opened
+    @cached_property
+    def _opened(self) -> NpyInput:
+        opened = NpyInput(self.path)
+        if opened.stamp[:2] != self.stamp[:2]:  # the inode of a copy differs
+            opened.close()
+            raise changed_error(self.path, self.stamp.difference(opened.stamp))
+        weakref.finalize(self, opened.close)
+        return opened
 
 
 # NumPy parses the header as Python, which fails in many ways; other exceptions come from signal handlers
