@@ -26,11 +26,15 @@ class Page:
     def open(self, view: str = "", address: str = (EXPLORER / "index.html").as_uri()) -> "Page":
         self.driver.get("about:blank")  # a new hash alone would not reload the page
         self.driver.get(f"{address}#{view}")
-        is_ready = "return document.readyState === 'complete' && window.explorer !== undefined"
-        end = time.monotonic() + 20
-        while not self.run(is_ready) and time.monotonic() < end:
-            time.sleep(0.02)
+        self.wait_for("document.readyState === 'complete' && window.explorer !== undefined")
         return self
+
+    def wait_for(self, condition: str, seconds: float = 20) -> None:
+        """Wait until an expression of JavaScript is true."""
+        end = time.monotonic() + seconds
+        while not self.run(f"return {condition}"):
+            assert time.monotonic() < end, f"not true within {seconds} s: {condition}"
+            time.sleep(0.02)
 
     def emulate(self, width: int = 1280, height: int = 1000, dark: bool = False, calm: bool = False) -> "Page":
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500}

@@ -57,7 +57,7 @@ def test_a_view_can_be_linked(page):
     expected = {"W": 31, "mask": "window", "worker": 5, "done": 9, "show": "worker", "d": 4}
     assert expected.items() <= page.state.items()
     page.at("worker-more").click()
-    assert "worker=6" in page.driver.current_url
+    page.wait_for("location.hash.includes('worker=6')")
     before = page.state
     page.open(page.driver.current_url.partition("#")[2])
     assert page.state == before
@@ -175,6 +175,13 @@ def test_a_step_is_a_task_and_a_tile_is_filled_with_the_last_of_its_parts(page, 
         assert f"{filled} of {len(parts)} tiles" in page.text("step")
     assert filled == len(parts)
     assert page.at("forward").get_attribute("aria-disabled") == "true"
+
+
+@pytest.mark.parametrize("mask", export.MASKS)
+def test_the_closed_form_is_only_said_to_decide_where_it_does(page, mask):
+    quorums, parts = cqs.CyclicQuorumSet(10), export.parts_of(10, mask)
+    decides = all(part.owner == quorums.owner(*tile) for tile, own in parts.items() for part in own)
+    assert ("the first pair decides" in page.open(f"W=10&mask={mask}").text("difference")) == decides
 
 
 def test_what_is_written_of_a_worker_is_the_plans(page):

@@ -1,7 +1,6 @@
 """Every control of the explorer works with mouse and keyboard, on a phone, and with a screen reader."""
 
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -28,7 +27,7 @@ def test_every_control_works_by_mouse(page):
     }.items():  # fmt: skip
         page.at(name).click()
         assert change.items() <= page.state.items(), name
-    for W in (7, 13, 31, 57, 73, 91, 133):
+    for W in (7, 13, 21, 31, 57, 73, 91, 133):
         button = page.driver.find_element("css selector", f"[data-w='{W}']")
         button.click()
         assert page.state["W"] == page.state["done"] == W
@@ -135,9 +134,8 @@ def test_arrow_keys_step_wherever_they_mean_nothing_else(page):
     page.press(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT, Keys.ARROW_RIGHT, Keys.ARROW_LEFT)
     assert page.state["done"] == 2
     page.press(Keys.END)
-    assert page.state["done"] == 7
-    page.press(Keys.HOME)
-    assert page.state["done"] == 0
+    page.wait_for("scrollY > 0")
+    assert page.state["done"] == 2
 
 
 def test_numbers_that_are_typed_are_brought_into_range(page):
@@ -149,13 +147,21 @@ def test_numbers_that_are_typed_are_brought_into_range(page):
     assert (page.state["worker"], page.state["d"]) == (0, 0)
 
 
-def _wait(condition: Callable[[], bool], seconds: float) -> bool:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        if condition():
-            return True
-        time.sleep(0.02)
-    return False
+def test_a_number_may_pass_by_others_while_it_is_typed(page):
+    page.open("W=20&worker=15")
+    page.at("W").send_keys(Keys.HOME, Keys.DELETE, "3")
+    assert (page.state["W"], page.state["worker"]) == (30, 15)
+    page.at("W").send_keys(ALL, "031")
+    assert (page.state["W"], page.state["worker"]) == (31, 15)
+    page.at("W").send_keys(ALL, "7", Keys.TAB, Keys.ENTER)  # on to the button for one more
+    assert (page.state["W"], page.state["worker"]) == (8, 6)
+
+
+def test_a_button_that_looks_disabled_does_nothing(page):
+    page.open("W=133&done=20")
+    for name in ("W-more", "worker-less", "worker-more"):
+        page.at(name).click()
+    assert (page.state["done"], page.state["worker"]) == (20, 1)
 
 
 def test_it_plays_pauses_and_stops_at_the_end(page):
@@ -163,20 +169,20 @@ def test_it_plays_pauses_and_stops_at_the_end(page):
     page.at("play").click()
     assert page.text("play") == "Pause"
     assert page.at("summary").get_attribute("aria-live") == "off"  # announcing every step would be too much
-    assert _wait(lambda: page.state["done"] >= 2, 10)
+    page.wait_for("explorer.state().done >= 2")
     page.at("play").click()
     assert (page.text("play"), page.state["isPlaying"]) == ("Play", False)
     assert page.at("summary").get_attribute("aria-live") == "polite"
     page.at("play").click()
-    assert _wait(lambda: page.state["done"] == 7, 15)
-    assert _wait(lambda: not page.state["isPlaying"], 2)
+    page.wait_for("explorer.state().done === 7")
+    assert not page.state["isPlaying"]
 
 
 def test_it_plays_calmly_where_less_motion_is_asked_for(page):
     page.emulate(calm=True).open("W=133")
     page.at("play").click()
     started = time.monotonic()
-    assert _wait(lambda: page.state["done"] == 2, 20)
+    page.wait_for("explorer.state().done === 2")
     assert time.monotonic() - started > 1.5  # one task a second, instead of about seven
     page.at("play").click()
 
@@ -195,6 +201,27 @@ def test_a_phone_has_nothing_to_scroll_sideways(page, width, W):
         return [...document.querySelectorAll("button, select, input:not([type=radio])")]
           .filter((e) => e.getBoundingClientRect().height < (e.type === "range" ? 16 : 24)).map((e) => e.id)""")
     assert small == []
+
+
+def _edge(page: Any, name: str, side: str) -> float:
+    return page.run("return document.getElementById(arguments[0]).getBoundingClientRect()[arguments[1]]", name, side)
+
+
+def test_buttons_matrix_and_answer_fit_on_a_laptop_and_the_cursor_stays_in_sight(page):
+    page.emulate(1366, 768).open("W=31")
+    page.run("document.getElementById('matrix').focus({preventScroll: true})")
+    page.press(*[Keys.ARROW_DOWN] * 31)
+    assert page.state["cursor"] == [30, 0]
+    assert _edge(page, "matrix", "bottom") <= 768
+    assert _edge(page, "tile", "bottom") - _edge(page, "play", "top") <= 768
+
+
+@pytest.mark.parametrize("width", [320, 420, 900, 1200])
+def test_the_matrix_stays_in_place_while_one_steps(page, width):
+    page.emulate(width, 800).open("W=133&mask=causal&done=0")
+    before = _edge(page, "matrix", "top") - _edge(page, "play", "top")
+    page.at("last").click()
+    assert _edge(page, "matrix", "top") - _edge(page, "play", "top") == before
 
 
 _CONTRASTS = """

@@ -7,6 +7,7 @@ window.Explorer = window.Explorer || {};
   const { colours, problem } = window.EXPLORER_DATA;
   const MOST_LABELLED = 31; // workers; beyond it numbers would be too small to read
   const LEAST_NUMBERED = 15; // CSS pixels of a tile that has room for a number
+  const BESIDE_MATRIX = 170; // CSS pixels of height for the buttons above the matrix, and the words below it
   const dark = matchMedia("(prefers-color-scheme: dark)");
   const theme = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
@@ -29,7 +30,8 @@ window.Explorer = window.Explorer || {};
   // Tiles have a whole number of device pixels, so that they stay crisp at W = 133.
   function layOut(canvas, W) {
     const scale = window.devicePixelRatio || 1;
-    const room = Math.min(canvas.parentElement.clientWidth, 720) * scale;
+    const height = Math.max(window.innerHeight - BESIDE_MATRIX, (MOST_LABELLED + 2) * LEAST_NUMBERED);
+    const room = Math.min(canvas.parentElement.clientWidth, height, 720) * scale;
     const isLabelled = W <= MOST_LABELLED;
     let margin = Math.round((isLabelled ? 20 : 9) * scale);
     let cell = Math.max(1, Math.floor((room - margin) / W));
@@ -72,11 +74,13 @@ window.Explorer = window.Explorer || {};
       pen.fillRect(x, y, width, height);
     });
     clearHidden(pen, plan.seen, page);
-    const dot = Math.max(1, Math.round(cell / 6));
+    const radius = Math.min(Math.max(0.7, cell / 10), 4 * scale);
     eachPart((owner, { x, y, width, height }) => {
       if (owner < state.done) return;
       pen.fillStyle = muted;
-      pen.fillRect(x + Math.floor((width - dot) / 2), y + Math.floor((height - dot) / 2), dot, dot);
+      pen.beginPath();
+      pen.arc(x + width / 2, y + height / 2, radius, 0, 2 * Math.PI);
+      pen.fill();
     });
     pen.strokeStyle = line;
     pen.lineWidth = 1;
@@ -175,6 +179,13 @@ window.Explorer = window.Explorer || {};
     return g >= 0 && h >= 0 && g < W && h < W ? { tile: [g, h], across: across - h } : null;
   };
 
+  Explorer.scrollToRow = function (canvas, g) {
+    const { scale, margin, cell } = layout;
+    const top = canvas.getBoundingClientRect().top + (margin + g * cell) / scale;
+    const [above, below] = [top - margin / scale, top + (cell + margin) / scale - window.innerHeight];
+    window.scrollBy(0, Math.min(above, Math.max(below, 0)));
+  };
+
   const SVG = "http://www.w3.org/2000/svg";
   function add(parent, name, attributes, text) {
     const element = document.createElementNS(SVG, name);
@@ -215,11 +226,11 @@ window.Explorer = window.Explorer || {};
       const [cx, cy] = place(g);
       add(svg, "circle", { cx, cy, r: isFew ? 6 : 4, class: "held" });
     }
+    const isClose = (g) => held.some((h) => h !== g && Explorer.modulo(g - h, W) < W / 30); // to one before it
+    const first = held.findIndex((g) => !isClose(g)); // a row of neighbours may go on from W - 1 to 0
     let level = 0;
-    let before = -Infinity;
-    for (const g of isFew ? Array(W).keys() : held) {
-      level = !isFew && g - before < W / 30 ? (level + 1) % 3 : 0; // neighbours' labels step outwards
-      before = g;
+    for (const g of isFew ? Array(W).keys() : [...held.slice(first), ...held.slice(0, first)]) {
+      level = !isFew && isClose(g) ? (level + 1) % 3 : 0; // neighbours' labels step outwards
       const side = Math.sin((2 * Math.PI * g) / W); // numbers beside the circle are wider than high
       const [x, y] = place(g, isFew ? 117 : 111 + level * (11 + 12 * Math.abs(side)));
       const anchor = isFew || Math.abs(side) < 0.3 ? "middle" : side > 0 ? "start" : "end";

@@ -6,6 +6,8 @@
   const { state } = Explorer;
   const at = (id) => document.getElementById(id);
   const count = (n) => n.toLocaleString("en-US");
+  const counted = (n, noun) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
+  const ANNOUNCED = ["step", "summary", "difference", "tile"];
   const calm = matchMedia("(prefers-reduced-motion: reduce)");
   let plan = null;
   let cursor = null; // the tile that is asked about, [query group, key group]
@@ -36,9 +38,9 @@
     const share = (plan.loads[worker] / mean).toFixed(3);
     const shared = plan.shared[worker] > 0 ? `, ${count(plan.shared[worker])} of them in part,` : "";
     return (
-      `Worker ${worker} holds ${held.length} of ${W} groups (${held.join(", ")}): ` +
+      `Worker ${worker} holds ${held.length} of ${counted(W, "group")} (${held.join(", ")}): ` +
       `${count(plan.heldTokens[worker])} of ${count(problem.tokens)} tokens. ` +
-      `It owns ${count(plan.tiles[worker])} tiles${shared} with ${count(plan.loads[worker])} visible pairs, ` +
+      `It owns ${counted(plan.tiles[worker], "tile")}${shared} with ${count(plan.loads[worker])} visible pairs, ` +
       `${share} times the mean load. ` +
       `It reads ${bytes(plan.readBytes[worker])} and returns ${bytes(plan.returnedBytes[worker])}.`
     );
@@ -46,9 +48,8 @@
 
   function describeStep(now) {
     const { filled, all } = tilesDone(now);
-    const last = now.done > 0 ? `, last that of worker ${now.done - 1}` : "";
-    const hidden = all < now.W * now.W ? " with work" : "";
-    return `${now.done} of ${now.W} tasks done${last}: ${count(filled)} of ${count(all)} tiles${hidden} filled, none twice.`;
+    const tiles = counted(all, "tile") + (all < now.W * now.W ? " with work" : "");
+    return `${now.done} of ${counted(now.W, "task")} done: ${count(filled)} of ${tiles} filled, none twice.`;
   }
 
   function describeTile([g, h], now) {
@@ -57,7 +58,7 @@
     const pairs = plan.pairs[tile];
     if (pairs === 0) return `${name}hidden by the mask, so nobody computes it.`;
     const holders = plan.quorums.holders(g, h);
-    const others = holders.length > 1 ? `held together by workers ${holders.join(", ")}` : "held together by no other";
+    const others = holders.length > 1 ? `held together by workers ${holders.join(", ")}` : "the only one with both groups";
     const all = plan.groupSize(g) * plan.groupSize(h);
     const part = pairs === all ? `${count(pairs)} pairs` : `${count(pairs)} of ${count(all)} pairs visible`;
     return `${name}${describeOwners(tile)}, ${others}; ${part}; ${describeProgress(tile, now)}.`;
@@ -80,10 +81,13 @@
     if (d === 0) return "One group has no other to differ from.";
     const [first, ...more] = plan.quorums.pairsAt(d).map(([a, b]) => [(a + worker) % W, (b + worker) % W]);
     const also = more.map(([g, h]) => `${g} and ${h}`).join("; ");
+    const rule = plan.isSearched
+      ? "such tiles have several holders, and go to those that even out the loads"
+      : "the first pair decides who owns such tiles";
     return (
       `Groups ${first[0]} and ${first[1]} of this worker are ${d} apart: ${first[0]} − ${first[1]} ≡ ${d}` +
       `${2 * d < W ? `, and the other way round ≡ ${W - d}` : ""} (mod ${W}). ` +
-      (more.length ? `So are ${also}; the first pair is the one that ownership goes by.` : "No other pair is.")
+      (more.length ? `So are ${also}; ${rule}.` : "No other pair is.")
     );
   }
 
@@ -159,9 +163,11 @@
     at("matrix").setAttribute("aria-label", `Tile matrix, ${now.W} by ${now.W}, mask ${masks[now.mask].label}`);
     at("circle").setAttribute("aria-label", `Quorum of worker ${now.worker} on the circle of ${now.W} groups: ${held}`);
     const [least, largest] = [Math.min(...plan.loads), Math.max(...plan.loads)];
-    const words = `Loads of ${now.W} workers: from ${count(least)} to ${count(largest)} visible pairs`;
+    const words = `Loads of ${counted(now.W, "worker")}: from ${count(least)} to ${count(largest)} visible pairs`;
     at("loads").setAttribute("aria-label", words);
-    at("loads-words").textContent = `${words}; the dashed line is their mean. Outlined bars are still to be done.`;
+    const legend = "the dashed line is their mean. Outlined bars are still to be done.";
+    const limit = plan.isSearched ? " Loads can stay uneven: a worker can only take over tiles whose groups it holds." : "";
+    at("loads-words").textContent = `${words}; ${legend}${limit}`;
     write("tile", cursor ? describeTile(cursor, now) : "No tile is chosen: choose one to see who holds it.");
   }
 
@@ -196,7 +202,7 @@
     const { W } = state.now();
     // some ten seconds for any W, but never a flicker; where less motion is asked for, one task a second
     const pause = calm.matches ? 1000 : Math.min(Math.max(10000 / W, 150), 800);
-    for (const id of ["summary", "difference", "tile"]) at(id).setAttribute("aria-live", "off");
+    for (const id of ANNOUNCED) at(id).setAttribute("aria-live", "off");
     timer = setInterval(() => {
       stepTo(state.now().done + 1);
       if (state.now().done === state.now().W) stop();
@@ -207,7 +213,7 @@
   function stop() {
     clearInterval(timer);
     timer = null;
-    for (const id of ["summary", "difference", "tile"]) at(id).setAttribute("aria-live", "polite");
+    for (const id of ANNOUNCED) at(id).setAttribute("aria-live", "polite");
     showPlaying();
   }
 
@@ -221,9 +227,10 @@
     forward: (now) => now.done + 1,
     last: (now) => now.W,
   };
-  const KEYS = { Home: "first", ArrowLeft: "back", ArrowRight: "forward", End: "last" };
+  const KEYS = { ArrowLeft: "back", ArrowRight: "forward" }; // Home and End scroll the page
 
   function step(name) {
+    if (at(name).ariaDisabled === "true") return;
     if (timer !== null) stop();
     stepTo(STEPS[name](state.now()));
   }
@@ -231,17 +238,25 @@
   // ---- controls ----
 
   function connectNumber(id) {
-    const set = (value) => {
+    const field = at(id);
+    const set = (value, how) => {
       if (timer !== null && id !== "d") stop();
-      state.change({ [id]: value });
+      state.change({ [id]: value }, how);
     };
-    at(id).addEventListener("input", (event) => {
-      if (event.target.value !== "") set(Number(event.target.value));
+    // a number out of range may be on its way to another, as 0 is to 30: it is corrected only when typing ends
+    field.addEventListener("input", () => {
+      if (field.value !== "" && field.validity.valid) set(field.valueAsNumber, { isTyped: true });
     });
-    at(id).addEventListener("change", () => setNumber(id, state.now()[id], at(id).min, at(id).max));
-    at(id).addEventListener("blur", () => (at(id).value = state.now()[id]));
-    at(`${id}-less`).addEventListener("click", () => set(state.now()[id] - 1));
-    at(`${id}-more`).addEventListener("click", () => set(state.now()[id] + 1));
+    const finish = () => {
+      if (field.value !== "" && !field.validity.valid) set(field.valueAsNumber, { isTyped: true });
+      state.change({});
+      field.value = state.now()[id];
+    };
+    for (const name of ["change", "blur"]) field.addEventListener(name, finish);
+    for (const [name, by] of [["less", -1], ["more", 1]]) {
+      const button = at(`${id}-${name}`);
+      button.addEventListener("click", () => button.ariaDisabled === "true" || set(state.now()[id] + by));
+    }
   }
 
   function connect() {
@@ -301,6 +316,7 @@
         const [down, right] = moves[event.key];
         const within = (g) => Math.min(Math.max(g, 0), plan.W - 1);
         point(cursor ? [within(cursor[0] + down), within(cursor[1] + right)] : [0, 0]);
+        Explorer.scrollToRow(canvas, cursor[0]);
       } else return;
       event.preventDefault();
     });
@@ -313,6 +329,7 @@
   draw(state.now());
   const redraw = () => drawPictures(state.now());
   new ResizeObserver(redraw).observe(at("matrix").parentElement);
+  window.addEventListener("resize", redraw); // the height of the window counts, too
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", redraw);
 
   // what the tests read

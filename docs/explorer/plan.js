@@ -185,6 +185,7 @@ window.Explorer = window.Explorer || {};
       seen,
       pairs,
       parts,
+      isSearched: maskName in choices, // whether owners were found by a search, and not by the closed form
       ownersOf: (tile) => ownersOf(parts[tile]),
       tiles: tasks.map((task) => task.tiles),
       shared: tasks.map((task) => task.shared),

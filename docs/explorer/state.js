@@ -35,27 +35,34 @@ window.Explorer = window.Explorer || {};
   }
 
   let state = fromAddress();
-  let wanted = { ...state }; // out of range for a while: typing 31 passes by 3, and must not lose worker 20
+  let wanted = state; // out of range while a number is typed: 31 passes by 3, and must not lose worker 20
+  let pending = null;
   const listeners = [];
+
+  // Only after a pause, since browsers refuse to change the address many times in a row.
+  function toAddress() {
+    clearTimeout(pending);
+    pending = setTimeout(() => history.replaceState(null, "", `#${new URLSearchParams(state)}`), 200);
+  }
 
   Explorer.state = {
     now: () => state,
     // Another number of workers is another plan: all of it is shown done, until one steps.
-    change(values) {
+    change(values, { isTyped = false } = {}) {
       const before = state;
-      if ("W" in values && values.W !== before.W) wanted.done = NaN;
-      state = settled({ ...wanted, ...values });
-      for (const name of Object.keys(values)) wanted[name] = state[name];
+      wanted = { ...(isTyped ? wanted : state), ...values };
+      if (settled(wanted).W !== before.W) wanted.done = NaN;
+      state = settled(wanted);
+      if (!isTyped) wanted = state;
       if (Object.keys(state).every((name) => state[name] === before[name])) return;
-      history.replaceState(null, "", `#${new URLSearchParams(state)}`);
+      toAddress();
       listeners.forEach((listener) => listener(state));
     },
     onChange: (listener) => listeners.push(listener),
   };
 
   window.addEventListener("hashchange", () => {
-    state = fromAddress();
-    wanted = { ...state };
+    wanted = state = fromAddress();
     listeners.forEach((listener) => listener(state));
   });
 })();
