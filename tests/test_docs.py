@@ -24,7 +24,7 @@ from building.lab import OF_PYODIDE, OF_PYPI  # noqa: E402
 from building.lessons import lesson_names, missing, page_of  # noqa: E402
 from building.numpydoc import markdown_of  # noqa: E402
 from building.reference import CHAPTERS, anchors, chapter_page  # noqa: E402
-from building.site import run_mkdocs  # noqa: E402
+from building.site import mathml_of, run_mkdocs  # noqa: E402
 from building.sources import collect, linked  # noqa: E402
 
 PAGES = sorted(DOCS.rglob("*.md"))
@@ -290,7 +290,7 @@ def test_docstrings_become_markdown() -> None:
     x : int, optional
         What is
         h*H/G, not `h*H`.
-    a, b : array
+    a, **b : array
         Two.
 
     Both are read.
@@ -307,7 +307,14 @@ def test_docstrings_become_markdown() -> None:
     """
     assert markdown_of(doc) == (
         "Do it.\n\nWith $x^2$.\n\n$$\ny = x\n$$\n\n**Parameters**\n\n"
-        "- **x** (int, optional): What is h\\*H/G, not `h*H`.\n- **a, b** (array): Two.\n\nBoth are read."
+        "- **x** (int, optional): What is h\\*H/G, not `h*H`.\n- **a, \\*\\*b** (array): Two.\n\nBoth are read."
         "\n\n**Raises**\n\n- **ShapeError, DTypeError**: If not.\n\n"
         "**Examples**\n\n```pycon\n>>> 1 + 1\n2\n```"
     )
+
+
+def test_functions_in_formulas_keep_their_distance() -> None:
+    pytest.importorskip("latex2mathml", reason='pip install "cqs-attention[docs]"')
+    assert '<mo lspace="0.167em" rspace="0.167em">log</mo><mn>2</mn>' in mathml_of(r"\log 2")
+    assert '<mi>c</mi><mo lspace="0.167em" rspace="0em">tanh</mo>' in mathml_of(r"c \tanh(x)")
+    assert "<mo>+=</mo>" in mathml_of(r"x \mathrel{+}= y")

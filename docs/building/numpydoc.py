@@ -82,6 +82,7 @@ def _fields(body: str) -> str:
             after += f"\n{head}"  # a closing remark
             continue
         name, _, kind = (part.strip() for part in head.partition(" : "))
+        name = name.replace("*", r"\*")  # as in **options
         kind = f" ({_inline(kind)})" if kind else ""
         lines.append(f"- **{name}**{kind}: {text}" if text else f"- **{name}**{kind}")
         lines += [f"    - {_inline(' '.join(part.split()))}" for part in listed]

@@ -63,9 +63,14 @@ class Wichmann:
 
     Notes
     -----
-    *Theorem* (Wichmann 1963). The ruler whose marks have the gaps :math:`1^r, r+1, (2r+1)^r, (4r+3)^s, (2r+2)^{r+1},
-    1^r` measures every length up to its own, :math:`L = 4r(r+s+2) + 3(s+1)`, with :math:`4r + s + 3` marks. A ruler
-    that measures 1..L covers Z_W for every :math:`W \le 2L + 1`: each residue is x or -x for some :math:`x \le L`.
+    *Theorem* (Wichmann 1963). The ruler whose marks have the gaps
+
+    .. math::
+
+        1^r, r+1, (2r+1)^r, (4r+3)^s, (2r+2)^{r+1}, 1^r
+
+    measures every length up to its own, :math:`L = 4r(r+s+2) + 3(s+1)`, with :math:`4r + s + 3` marks. A ruler that
+    measures 1..L covers Z_W for every :math:`W \le 2L + 1`: each residue is x or -x for some :math:`x \le L`.
 
     For :math:`s \approx 2r` the cover has :math:`m < \sqrt{1.5\,W} + 1` elements.
 
