@@ -35,6 +35,15 @@ def test_shares_are_put_together(cli: Run, tmp_path: Path) -> None:
     assert np.load("lse.npy").tobytes() == lse.tobytes()
 
 
+def test_verify_checks_the_borders_of_a_job(cli: Run) -> None:
+    assert cli(f"{RUN} -o out.npy --causal --workers 7 --job run.job")[0] == 0
+    verify, out = "verify q.npy k.npy v.npy out.npy --causal --rows 1", np.load("out.npy")
+    assert cli(f"{verify} --job run.job")[0] == 0
+    out[..., 3 * out.shape[-2] // 7, :] += 1
+    np.save("out.npy", out)
+    assert [cli(line)[0] for line in (verify, f"{verify} --job run.job")] == [0, 1]
+
+
 def test_a_job_says_how_far_it_has_come(cli: Run) -> None:
     cli(f"{RUN} --workers 7 --window 20 --job run.job --tasks 1,2,6 -q")
     code, out, _ = cli("job run.job")

@@ -68,6 +68,7 @@ def add_parser(parsers: Parsers) -> None:
     of_run = parser.add_argument_group("options of the run, which only tell where its borders were")
     of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes up to 130 MiB in any case")
     add_common(of_run, "workers", "strategy", "kernel", "threads")
+    of_run.add_argument("--job", type=path, metavar="DIR", help="job of the run; it is only read")
     add_choices(parser)
     parser.set_defaults(command=command, backend=None, devices=None)
 
@@ -160,7 +161,7 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     q, k, v = inputs
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
-    of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel")}
+    of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel", "job")}
     plan_of = partial(cqs.plan, q, k, v, **choice, **of_run, engine=engine_of(args))
     # the output itself cannot be `out`, which would have to be writable
     if not os.path.isdir(output):
