@@ -250,6 +250,20 @@ def test_a_group_that_takes_the_name_of_the_output_is_kept(files: list[Path], tm
     assert np.allclose(zarr.open_array(tmp_path / "out.zarr.unfinished")[...], cqs.attention(X, X, X), atol=1e-5)
 
 
+@pytest.mark.parametrize(("name", "save", "load"), [("o.npy", np.save, np.load), ("o.zarr", zarr.save, zarr.load)])
+def test_an_array_that_appears_under_the_name_of_the_output_is_kept(
+    tmp_path: Path, name: str, save: Any, load: Any
+) -> None:
+    def take_name(done: int, _: int) -> None:
+        if done == 1:
+            save(tmp_path / name, np.arange(9))
+
+    with pytest.raises(OutputError, match=r"has taken this name.*; the complete output is .*\.unfinished"):
+        cqs.attention(X, X, X, workers=7, out=tmp_path / name, progress=take_name)
+    assert load(tmp_path / name).tolist() == [*range(9)]
+    assert np.allclose(load(tmp_path / f"{name}.unfinished"), cqs.attention(X, X, X), atol=1e-5)
+
+
 def test_a_zarr_input_that_changes_while_saved_results_are_merged_is_noticed(files: list[Path], tmp_path: Path) -> None:
     inputs, job = [*files[:2], tmp_path / "warm.zarr"], tmp_path / "job"
 

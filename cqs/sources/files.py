@@ -267,7 +267,7 @@ def release(descriptor: int, target: Path) -> None:
     _unlock(target)
 
 
-def keep(file: Any, target: Path) -> bool:
+def keep(file: Any, target: Path, replaces: bool = True) -> bool:
     """Rename the unfinished file of an output to its final name, and close it. If that fails, it keeps its name.
 
     Return False, and keep nothing, if the file was removed or replaced. Another run does so only where locks have no
@@ -276,6 +276,8 @@ def keep(file: Any, target: Path) -> bool:
     with _closed(file, target):
         if not _is_ours(file, target):
             return False
+        if not replaces and target.exists():
+            raise FileExistsError("something else has taken this name")
         rename(unfinished_of(target), target)
     return True
 

@@ -26,7 +26,7 @@ class NpyOutput:
     Parameters
     ----------
     path : Path
-        Final path of the file, with links resolved. An existing file is replaced at the end.
+        Final path of the file, with links resolved. A file that exists at the start is replaced at the end.
     shape : tuple of int
         Shape of the array, `(*B, H, T, E)`.
     dtype : NumPy dtype
@@ -43,6 +43,7 @@ class NpyOutput:
     dtype: np.dtype[Any]
     _file: Any
     _offset: int
+    _replaces: bool
 
     @classmethod
     def create(cls, path: str | os.PathLike[str], shape: tuple[int, ...], dtype: np.dtype[Any]) -> Self:
@@ -67,7 +68,7 @@ class NpyOutput:
         except BaseException:  # such as Ctrl-C, since reserving space may take long
             discard(file, target)
             raise
-        return cls(target, shape, dtype, file, offset)
+        return cls(target, shape, dtype, file, offset, os.path.exists(target))
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write some rows, of some heads or all heads. If they must be copied first, this is done in small parts.
@@ -94,11 +95,12 @@ class NpyOutput:
         Raises
         ------
         OutputError
-            If not all data can be written to the disk, or the file cannot be renamed.
+            If not all data can be written to the disk, or the file cannot be renamed. If only renaming fails, or
+            something else has taken the name meanwhile, it is kept.
         """
         try:
             os.fsync(self._file.fileno())
-            is_kept = keep(self._file, self.path)
+            is_kept = keep(self._file, self.path, self._replaces)
         except OSError as error:
             is_complete = self._file.closed  # only its name is wrong
             self.abandon()

@@ -201,11 +201,12 @@ class ZarrFileOutput(ZarrOutput):
     array, layout
         Array and its layout, see `ZarrOutput`.
     path : Path
-        Final path of the array, with links resolved. An existing Zarr array is replaced at the end.
+        Final path of the array, with links resolved. A Zarr array that exists at the start is replaced at the end.
     """
 
     path: Path
     _lock: list[int]
+    _replaces: bool
 
     @property
     def where(self) -> str:
@@ -246,7 +247,7 @@ class ZarrFileOutput(ZarrOutput):
             if not isinstance(error, Exception):
                 raise
             raise _failed(str(target), error) from error
-        return cls(array, layout_of(array, "out"), target, [lock], _run=run)
+        return cls(array, layout_of(array, "out"), target, [lock], os.path.exists(target), _run=run)
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write some rows, see `ZarrOutput.write`, unless the directory was removed or another run has taken it."""
@@ -272,7 +273,7 @@ class ZarrFileOutput(ZarrOutput):
             self.abandon()
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
         try:
-            _replace(unfinished, self.path)
+            _replace(unfinished, self.path, self._replaces)
         except OSError as error:
             remedy = f"the complete output is {unfinished}, and may be renamed"
             raise OutputError(f"{self.path} cannot be written: {error.strerror or error}; {remedy}") from error
@@ -318,13 +319,13 @@ def _sync(directory: Path, names: list[str] | None = None) -> None:
             os.close(descriptor)
 
 
-def _replace(unfinished: Path, target: Path) -> None:
+def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
     """Rename a directory to its final name, replacing an existing array, which is restored if renaming fails."""
-    if not may_replace(target):
-        raise FileExistsError("something else has taken this name")
     if not target.exists():
         rename(unfinished, target)
         return
+    if not (replaces and may_replace(target)):
+        raise FileExistsError("something else has taken this name")
     import tempfile  # imported late because it is slow
 
     old = Path(tempfile.mkdtemp(prefix=f"{target.name}.replaced-", dir=target.parent))
