@@ -297,6 +297,15 @@ def test_long_and_wide_outputs_are_checked_in_100_mib(T: int, E: int, n_rows: in
         assert tracemalloc.get_traced_memory()[1] < 100 << 20
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_many_keys_with_padding_that_is_not_finite_are_checked_in_130_mib(dtype: type) -> None:
+    q, k = np.ones((1, 4, 64), dtype), np.ones((1, 33_000, 64), dtype)
+    v = np.where(np.arange(33_000)[:, None] == 32_000, np.nan, k)
+    with traced():
+        assert verify_rows(q, q, k, v, mask=cqs.masks.KeyLengths(32_000))
+        assert tracemalloc.get_traced_memory()[1] < 130 << 20
+
+
 def test_the_rule_of_rounding_holds_for_every_head() -> None:
     rng = np.random.default_rng(0)
     q, k, v = (rng.standard_normal((2, n, 32)).astype(bfloat16) for n in (16, 8192, 8192))

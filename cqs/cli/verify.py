@@ -66,7 +66,7 @@ def add_parser(parsers: Parsers) -> None:
     parser.add_argument("--seed", type=whole, default=0, metavar="N", help="which rows are drawn (default 0)")
     add_common(parser, "json")
     of_run = parser.add_argument_group("options of the run, which only tell where its borders were")
-    of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes up to 130 MiB in any case")
+    of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes about 130 MiB at most")
     add_common(of_run, "workers", "strategy", "kernel", "threads")
     of_run.add_argument("--job", type=path, metavar="DIR", help="job of the run; it is only read")
     add_choices(parser)

@@ -115,7 +115,7 @@ class Rows:
         shift = np.where(np.isfinite(lse), lse, 0).astype(np.float64)[..., None]
         squares = np.zeros((*self._leading, self.v.shape[-1]))  # in float32, small and large ones would be lost
         with np.errstate(all="ignore"), single_threaded_blas():
-            for keys in self._blocks():
+            for keys in self._blocks(_AREA):
                 (scores,) = self._scores([side], keys)
                 v = np.nan_to_num(self.v[..., keys, :].astype(np.float64), copy=False, posinf=0, neginf=0)
                 squares += np.exp(2 * (scores - shift)) @ np.square(v, out=v)
@@ -156,7 +156,8 @@ class Rows:
         tops = [np.full((*self._leading, 1), -np.inf, dtype) for _ in sides]
         totals = [np.zeros_like(top) for top in tops]
         sums = [np.zeros((*self._leading, E), dtype) for _ in sides]
-        blocks = list(self._blocks())
+        # the exact result has wider numbers, and twice the values: its blocks have the bytes of those in float32
+        blocks = list(self._blocks(_AREA * 4 // dtype.itemsize if with_magnitudes else _AREA))
         with np.errstate(all="ignore"), single_threaded_blas():  # more threads are slower here
             kept_scores = list(self._scores(sides, blocks[0])) if len(sides) == len(blocks) == 1 else None
             for keys in blocks:
@@ -201,11 +202,11 @@ class Rows:
         """The shape of the scores without the axis of keys."""
         return *np.broadcast_shapes(self.q.shape[:-2], self.k.shape[:-2]), len(self.numbers)
 
-    def _blocks(self) -> Iterator[slice]:
-        """Yield slices of keys, small enough that the scores, keys and values of each are small arrays."""
+    def _blocks(self, area: int) -> Iterator[slice]:
+        """Yield slices of keys, so that the scores, keys and values of each have at most `area` elements."""
         *kv_heads, S, D = self.k.shape
         a_key = max(int(np.prod(self._leading)), int(np.prod(kv_heads)) * max(D, self.v.shape[-1]), 1)
-        width = max(_AREA // a_key, 1)
+        width = max(area // a_key, 1)
         return (slice(start, min(start + width, S)) for start in range(0, S, width))
 
     def _scores(self, sides: list[_Side], keys: slice) -> Iterator[Floats]:

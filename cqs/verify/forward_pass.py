@@ -75,6 +75,8 @@ def opened_result(name: str, x: Any, shape: tuple[int, ...], problem: AttentionP
         if tuple(result.shape) != shape:
             raise ShapeError.of(name, f"have the shape {shape}", tuple(result.shape), remedy)
         if dtype_name(result) not in allowed:
+            if dtype_name(result) == "float32":
+                remedy = "if it was computed in float32, give the inputs in float32 as well"
             raise DTypeError.of(name, f"be of type {' or '.join(allowed)}", dtype_name(result), remedy)
         yield HeadReader(result)
 
