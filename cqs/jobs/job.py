@@ -129,8 +129,8 @@ class Job:
         OutputError
             If the directory cannot be written to, or the disk has no room for the missing results.
         """
-        n_missing, earlier = len(self.missing(range(len(plan)))), self.manifest
-        self.directory.check_room(plan.traffic.results * n_missing // max(len(plan), 1) if plan.is_counted else 0)
+        earlier = self.manifest
+        self.check_room(plan, len(self.missing(range(len(plan)))))
         inputs = {name: self._contents(name, earlier.inputs[name] if earlier else {}, plan.setting) for name in _INPUTS}
         manifest = Manifest(self.identity, inputs, len(plan), plan.setting.kernel, plan.cut)
         begun = self.directory.create(earlier or manifest)
@@ -141,6 +141,10 @@ class Job:
                 rule = f"be of this call: it was started with another `{name}`"
                 raise OptionError.of("job", rule, str(self.directory.path), "give the same, or start another job")
         return job
+
+    def check_room(self, plan: Plan, n_tasks: int) -> None:
+        """Raise an `OutputError` if the disk has no room for the results of so many tasks of the plan."""
+        self.directory.check_room(plan.traffic.results * n_tasks // max(len(plan), 1) if plan.is_counted else 0)
 
     def missing(self, tasks: Sequence[int]) -> Sequence[int]:
         """Return the given tasks without those whose results are already saved. They take 8 bytes each."""
