@@ -303,3 +303,10 @@ def test_short_heads_that_share_calls_keep_their_own_keys_and_masks(n_tokens: in
     expected = binned(weights, Bins.of("rows", 5, n_tokens), Bins.of("columns", 4, n_tokens))
     np.testing.assert_allclose(found[is_whole], expected[is_whole], atol=1e-14)
     assert np.isnan(found[~is_whole]).any()
+
+
+def test_a_log_sum_exp_of_other_options_gets_a_warning() -> None:
+    q, k = inputs(2, 2, 100, 100)
+    _, lse = cqs.attention(q, k, k, is_causal=True, return_lse=True)
+    with pytest.warns(RuntimeWarning, match="`lse` does not fit these scores: .* such as `is_causal`"):
+        cqs.attention_map(q, k, lse, rows=2, columns=2)

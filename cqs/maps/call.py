@@ -1,10 +1,13 @@
 """`cqs.attention_map`: how much queries attend to keys, at any resolution."""
 
+import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Never
+
+import numpy as np
 
 import cqs.api
 from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
@@ -28,9 +31,11 @@ from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_b
 from cqs.second_pass.checks import check_lse
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input
-from cqs.types import Array, InputLike
+from cqs.types import Array, Floats, InputLike
 
 __all__ = ["attention_map"]
+
+_MOST_SUM = 1.1  # of a row of the map, with room for a log-sum-exp that was computed in 16 bits
 
 
 @untraced
@@ -104,6 +109,11 @@ def attention_map(
         If the arguments are invalid. Nothing has been computed then, with one exception: log-sum-exps of 8192 or more,
         as under a bias of -1e9, need more memory, which is only known when they are.
 
+    Warns
+    -----
+    RuntimeWarning
+        If a row sums to more than 1.1 with the given `lse`. One that is too large cannot be noticed.
+
     Notes
     -----
     *Cost.* 2 T S D operations and T S exponentials per head, half if causal. Array code computes them, in blocks of
@@ -148,7 +158,7 @@ def attention_map(
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
         if sink_logits is not None:
             checked_sink_logits(sink_logits, problem, like)
-        if lse is not None:
+        if is_given := lse is not None:
             check_lse(lse, problem, like)
         setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
         scheduler = Scheduler(workers, strategy, memory, setting)
@@ -175,7 +185,20 @@ def attention_map(
         worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, report.emit, rest=rest)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, counting(report, len(plan), adder.add))
-        return hand_out(xp.asarray(adder.result(), device=like.device))
+        weights = adder.result()
+        if is_given and rest is None:  # huge scores have sums far from 1 anyway
+            _warn_of_sums(weights)
+        return hand_out(xp.asarray(weights, device=like.device))
+
+
+def _warn_of_sums(weights: Floats) -> None:
+    """Warn if the sums of a map show that the log-sum-exp belongs to other scores."""
+    with np.errstate(all="ignore"):
+        most = np.fmax.reduce(weights.sum(axis=-1), axis=None, initial=0)
+    if most > _MOST_SUM:
+        message = f"`lse` does not fit these scores: a row of the map sums to {most:.3g}, not to 1; "
+        message += "repeat the options of the call that returned it, such as `is_causal`, or leave it out"
+        warnings.warn(message, RuntimeWarning, stacklevel=4)
 
 
 def _plan(
