@@ -21,6 +21,7 @@ from cqs.masks import (
     Causal,
     Coverage,
     Dense,
+    Documents,
     KeyLengths,
     Mask,
     Predicate,
@@ -314,3 +315,10 @@ def test_padded_queries_reach_the_keys_that_a_complement_hides_from_the_others()
     mask = ~KeyLengths([200, 250], [295, 295])
     assert mask.reach(range(290, 300), range(300)) == (range(300),)
     assert_exact(cqs.attention(q, k, v, mask=mask, workers=7), q, k, v, mask=mask)
+
+
+@pytest.mark.parametrize("mask", [KeyLengths(5), Causal([0, 1]), Documents([[9], [4, 5]]), Random(0.5)], ids=str)
+def test_asking_about_pairs_without_an_entry_says_how_to_choose_one(mask: Mask) -> None:
+    with pytest.raises(OptionError, match=r"choose one first, as in `mask.bind\(.*\).at\("):
+        mask.visible(*np.ogrid[:9, :9])
+    assert mask.bind((2,), 3, 9, 9).at((1, 2)).visible(*np.ogrid[:9, :9]).shape == (9, 9)

@@ -13,7 +13,7 @@ from cqs.checks import true_or_false, whole_number
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.bands import FARTHEST, n_before
 from cqs.masks.entries import check_broadcast, check_together, entry, nested, parts_of, shape_of
-from cqs.masks.mask import Mask
+from cqs.masks.mask import Mask, unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["Documents"]
@@ -196,8 +196,8 @@ class Documents(Mask):
     def _entry_lengths(self) -> "tuple[_Lengths, _Lengths]":
         """The lengths of the documents, among the queries and among the keys, of a mask for one batch entry."""
         queries, keys = self.lengths, self._keys
-        assert isinstance(queries, _Lengths), "ask the mask `at` a batch entry"
-        assert isinstance(keys, _Lengths), "ask the mask `at` a batch entry"
+        if not (isinstance(queries, _Lengths) and isinstance(keys, _Lengths)):
+            raise unselected_error(self)
         return queries, keys
 
     @property

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
-from cqs.masks.mask import Mask
+from cqs.masks.mask import Mask, unselected_error
 from cqs.types import Integers
 
 __all__ = [
@@ -141,7 +141,8 @@ class Aligned(Mask):
     @property
     def single_offset(self) -> int:
         """The offset, if there is only one."""
-        assert isinstance(self.offset, int), "ask the mask `at` a batch entry"
+        if not isinstance(self.offset, int):
+            raise unselected_error(self)
         return self.offset
 
     def at(self, index: tuple[int, ...]) -> Mask:

@@ -20,7 +20,10 @@ from cqs.types import Booleans, Integers
 if TYPE_CHECKING:
     from cqs.masks.algebra import And, Not, Or
 
-__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask"]
+__all__ = [
+    "MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask",
+    "unselected_error",
+]  # fmt: skip
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 MOST_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
@@ -353,7 +356,13 @@ class PerHeadMask(EvaluatedMask):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Raise an error, because the answer depends on the head; see `at`."""
-        raise AssertionError("ask the mask `at` a head")
+        raise unselected_error(self)
+
+
+def unselected_error(mask: Mask) -> OptionError:
+    """Return the error for asking a mask about pairs, if the answer may depend on the batch entry or head."""
+    remedy = "choose one first, as in `mask.bind((B,), H, T, S).at((b, h))`"
+    return OptionError.of("mask", "be that of one batch entry and head", type(mask).__name__, remedy)
 
 
 def _in_tuples(value: Any) -> Any:

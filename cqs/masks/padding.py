@@ -11,7 +11,7 @@ from cqs.checks import whole_number
 from cqs.errors import ShapeError
 from cqs.masks.bands import Sinks
 from cqs.masks.entries import Entries, check_broadcast, check_together, entries, entry, most, shape_of
-from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
+from cqs.masks.mask import MOST_PAIRS, Coverage, Mask, unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["KeyLengths", "padding_of"]
@@ -132,11 +132,11 @@ class KeyLengths(Mask):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Raise an error, because the answer depends on the batch entry; see `at`."""
-        raise AssertionError("ask the mask `at` a batch entry")
+        raise unselected_error(self)
 
     def edges(self, queries: Integers) -> Integers:
         """Raise an error, because the answer depends on the batch entry; see `at`."""
-        raise AssertionError("ask the mask `at` a batch entry")
+        raise unselected_error(self)
 
 
 def padding_of(seen: Booleans) -> Mask | None:
