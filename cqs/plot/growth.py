@@ -7,7 +7,7 @@ from typing import Any
 import numpy.typing as npt
 
 from cqs.plot.style import KINDS, axes, pyplot
-from cqs.units import format_bytes, format_count, format_seconds
+from cqs.units import format_bytes, format_count, format_seconds, parse_bytes
 
 __all__ = ["memory_against_tokens", "time_against_tokens"]
 
@@ -15,15 +15,15 @@ __all__ = ["memory_against_tokens", "time_against_tokens"]
 Series = Mapping[str, tuple[npt.ArrayLike, npt.ArrayLike]]
 
 
-def memory_against_tokens(series: Series, limit: float | None = None, ax: Any = None) -> Any:
+def memory_against_tokens(series: Series, limit: float | str | None = None, ax: Any = None) -> Any:
     """Plot bytes against tokens on logarithmic axes.
 
     Parameters
     ----------
     series : dict of str to (tokens, bytes)
         One line for each name.
-    limit : float, optional
-        Available memory in bytes, drawn as a dashed line.
+    limit : float or str, optional
+        Available memory in bytes, or as in "1 GiB", drawn as a dashed line.
     ax : matplotlib Axes, optional
         Where to draw; by default a new figure.
 
@@ -38,6 +38,7 @@ def memory_against_tokens(series: Series, limit: float | None = None, ax: Any = 
     >>> ax.get_xscale(), ax.get_ylabel()
     ('log', 'memory')
     """
+    limit = parse_bytes("limit", limit) if isinstance(limit, str) else limit
     ax = _draw(series, "memory", format_bytes, ax, base=2)
     if limit is not None:
         ax.axhline(limit, color="black", lw=1.0, ls="--", label=f"limit {format_bytes(limit)}")

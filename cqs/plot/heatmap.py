@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from cqs.errors import ShapeError
+from cqs.errors import OptionError, ShapeError
 from cqs.plot.style import EMPTY, axes, pyplot
 from cqs.types import Array
 
@@ -38,11 +38,16 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
     ------
     ShapeError
         If `weights` is not a map of one head.
+    OptionError
+        If a weight is negative.
     """
     weights = np.asarray(weights, np.float64)
     if weights.ndim != 2 or 0 in weights.shape:
         remedy = "take one head, as in `weights[0]`"
         raise ShapeError.of("weights", "have two axes, queries and keys", f"shape {weights.shape}", remedy)
+    if (weights < 0).any():
+        remedy = "give the weights themselves, since the scale is logarithmic; draw differences by `imshow`"
+        raise OptionError.of("weights", "not be negative", f"{np.nanmin(weights):.3g}", remedy)
     ax = axes(ax, 4.6, 4.2)
     plt = pyplot()
     saved = plt.rcParams["savefig.dpi"]

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from cqs.checks import whole_number
 from cqs.errors import OptionError
 from cqs.plot.style import KINDS, MOST_LABELLED, axes, pyplot, quorums_of
 from cqs.quorum import CyclicQuorumSet, DifferenceCover
@@ -18,6 +19,7 @@ __all__ = ["load_bars", "subsequence_lengths", "tokens_held"]
 _MOST_NUMBERED = 20  # bars with numbered ticks
 _MOST_EDGED = 200  # bars with white edges, which would cover thinner ones
 _MOST_WRITTEN = 12  # points that are labelled with their values
+_LABEL_WIDTH = 0.05  # share of an axis that a short number takes
 
 
 def load_bars(loads: Plan | npt.ArrayLike, ax: Any = None) -> Any:
@@ -114,9 +116,10 @@ def subsequence_lengths(n_tokens: int, moduli: Iterable[int | CyclicQuorumSet], 
     for formatter in (ax.yaxis.set_major_formatter, ax.yaxis.set_minor_formatter):
         formatter(lambda n, _: f"{n:,.0f}" if n >= 1000 else f"{n:g}")
     if len(W) <= _MOST_WRITTEN:
-        ax.set_xticks(W, W.tolist())
+        named = _apart(W)
+        ax.set_xticks(W[named], W[named].tolist())
         ax.tick_params(axis="x", which="minor", bottom=False, labelbottom=False)
-        for x, y in zip(W.tolist(), longest.tolist(), strict=True):
+        for x, y in zip(W[named].tolist(), longest[named].tolist(), strict=True):
             ax.annotate(f"{y:,}", (x, y), xytext=(0, 7), textcoords="offset points", ha="center", size=9)
         ax.margins(0.08, 0.15)
     ax.set_title(f"Most tokens that a worker holds, N = {n_tokens:,}")
@@ -124,8 +127,17 @@ def subsequence_lengths(n_tokens: int, moduli: Iterable[int | CyclicQuorumSet], 
     return ax
 
 
+def _apart(numbers: npt.NDArray[Any]) -> list[int]:
+    """Return the indices of increasing numbers whose labels have room on a logarithmic axis."""
+    places, chosen = np.log(numbers), [0]
+    for i in range(1, len(places)):
+        if places[i] - places[chosen[-1]] > _LABEL_WIDTH * (places[-1] - places[0]):
+            chosen.append(i)
+    return chosen
+
+
 def _held(quorums: CyclicQuorumSet, n_tokens: int) -> list[int]:
-    W = quorums.modulus
+    W, n_tokens = quorums.modulus, whole_number("n_tokens", n_tokens, 0, "it is the length of the sequence")
     sizes = [(g + 1) * n_tokens // W - g * n_tokens // W for g in range(W)]
     return [sum(sizes[g] for g in quorums.quorum(i)) for i in range(W)]
 

@@ -55,7 +55,7 @@ def ownership_matrix(quorums: CyclicQuorumSet | DifferenceCover, worker: int | N
                 for span in (ax.axhspan, ax.axvspan):
                     span(group - 0.5, group + 0.5, zorder=1, color="0.82", lw=0)
             rows, columns = np.nonzero(matrix == worker)
-            ax.scatter(columns, rows, s=_LEAST_AREA, marker="s", lw=0, color=colour, zorder=2)
+            ax.scatter(columns, rows, s=_LEAST_AREA, marker="s", lw=0.3, color=colour, edgecolor="0.2", zorder=2)
     ax.imshow(picture, interpolation="nearest", zorder=0)
     if W <= MOST_LABELLED:
         for g, h in np.ndindex(W, W):
@@ -113,7 +113,7 @@ def quorum_circle(
         ax.scatter(*rings, s=220, facecolor="none", edgecolor="black", lw=1.5, zorder=4, label=label)
         style = {"ncols": 3, "frameon": False, "handletextpad": 0.1, "columnspacing": 1.0}
         ax.legend(loc="upper center", bbox_to_anchor=(0.5, 0.02), fontsize=9, **style)
-    for g in range(W) if W <= MOST_LABELLED else sorted(quorum):
+    for g in range(W) if W <= MOST_LABELLED else sorted({*quorum, *quorums.quorum(worker if other is None else other)}):
         turn = 0 if W <= MOST_LABELLED else (180 - 360 * g / W) % 180 - 90  # along the radius, but not upside down
         ax.text(*_place(g, W, radius=1.17), g, ha="center", va="center", size=9 if W <= 15 else 7, rotation=turn)
     subject = f"Quorum of worker {worker}" if other is None else f"Quorums of workers {worker} and {other}"
@@ -188,4 +188,5 @@ def _place(g: float, W: int, radius: float = 1.0) -> tuple[float, float]:
 
 
 def _of_base(base: tuple[int, ...]) -> str:
-    return f", base {set(base)}" if len(base) <= 5 else ""
+    apart = ", " if len(base) <= 3 else "\n"
+    return f"{apart}base {{{', '.join(map(str, base))}}}" if len(base) <= 5 else ""
