@@ -288,3 +288,11 @@ def test_estimated_traffic_is_marked(cli: Run, workers: int, is_counted: bool) -
     assert (
         json.loads(cli(f"{line} --json")[1])["comparison"]["strategies"]["cqs"]["traffic"]["is_counted"] is is_counted
     )
+
+
+def test_figures_that_ignore_the_mask_or_most_tasks_say_so(cli: Run) -> None:
+    code, out, _ = cli("plan --tokens 1e5 --heads 1 --dim 64 --workers 553 --window 128")
+    words = " ".join(out.split())
+    assert code == 0
+    assert all(x in words for x in ("at most in those", "bytes read up to", "It may move and take much less"))
+    assert "times as many bytes" not in words

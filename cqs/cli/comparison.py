@@ -6,6 +6,7 @@ from typing import Any
 
 from cqs.cli.wording import in_options
 from cqs.errors import CQSError
+from cqs.masks import Causal
 from cqs.schedule import Plan, Rates
 from cqs.units import format_bytes, format_count, format_seconds
 
@@ -52,7 +53,7 @@ def comparison_table(
 def _cells(plan: Plan, rates: Rates) -> dict[str, str]:
     p, t = plan.problem, plan.traffic
     cover = "" if plan.base is None or plan.workers == 1 else f", each with {len(plan.base)} groups"
-    about = "" if plan.is_counted else "about "
+    about = "" if plan.is_counted else "up to " if _ignores_mask(plan) else "about "
     return {
         "W": f"{plan.workers:,}{cover}",
         "tasks": f"{len(plan):,}",
@@ -66,13 +67,21 @@ def _cells(plan: Plan, rates: Rates) -> dict[str, str]:
     }
 
 
+def _ignores_mask(plan: Plan) -> bool:
+    """Whether the traffic of a plan is that without its mask, which may hide most of what tasks would read."""
+    mask = plan.problem.mask
+    return plan.strategy == "cqs" and not (plan.is_counted or mask.hides_nothing or mask == Causal())
+
+
 def _reason(plans: Mapping[str, Plan], picked: Plan, rates: Rates, why: str) -> list[str]:
     """Return remarks on the cost of each other strategy, and on whether it would be faster at these rates."""
+    if any(map(_ignores_mask, plans.values())):
+        return ["For so many workers, cqs is taken to read what the mask hides, too. It may move and take much less."]
     remarks = []
     for name, other in plans.items():
         if name != picked.strategy:
-            times, seconds = other.traffic.moved / max(picked.traffic.moved, 1), picked.seconds(rates)
-            ratio = other.seconds(rates) / max(seconds, 1e-12)
+            times = max(other.traffic.moved, 1) / max(picked.traffic.moved, 1)
+            ratio = max(other.seconds(rates), 1e-12) / max(picked.seconds(rates), 1e-12)
             remarks.append(f"{name} would move {_times(times, 'many bytes')}, and take {_times(ratio, 'long')}.")
             if ratio < 0.99:
                 faster = f"At these rates {name} would be faster: ask for it with --strategy {name}"

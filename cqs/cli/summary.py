@@ -93,13 +93,14 @@ def plan_rows(plan: Plan, summary: LoadSummary) -> list[tuple[str, str]]:
     shapes += f", v {(*p.batch, p.n_kv_heads, p.n_keys, p.value_width)}"
     share = f", {100 * s.held_bytes / s.whole_bytes:.3g}% of all {format_bytes(s.whole_bytes)}" if s.whole_bytes else ""
     counted = "" if s.n_counted == s.n_tasks else f" (counted in {s.n_counted} tasks of {s.n_tasks:,})"
+    at_most = "at most in those" if counted else "at most"
     return [
         ("problem", f"{shapes}, {p.dtype}{mask}"),
         ("cut", cut_of(plan)),
         ("work", f"{format_count(p.flops(p.n_pairs))}FLOP, {p.n_pairs:,} {p.pairs_unit}"),
         ("a task computes", f"{_range(s.least_pairs, s.most_pairs)} {p.pairs_unit}{counted}"),
-        ("a task reads", f"{format_bytes(s.held_bytes)} at most{share}"),
-        ("a task returns", f"{format_bytes(s.partial_bytes)} at most"),
+        ("a task reads", f"{format_bytes(s.held_bytes)} {at_most}{share}"),
+        ("a task returns", f"{format_bytes(s.partial_bytes)} {at_most}"),
         ("memory", f"{format_bytes(plan.projected_bytes)} at most: {plan.footprint}"),
         *([("kernel", plan.computed_by)] if plan.computed_by else []),
     ]

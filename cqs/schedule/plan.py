@@ -145,7 +145,10 @@ class Plan(Projection):
 
     @property
     def is_counted(self) -> bool:
-        """Whether `traffic` is exact. For more than 500 workers it is an estimate if there is a mask, or few tokens."""
+        """Whether `traffic` is exact. For more than 500 workers it is an estimate if there is a mask, or few tokens.
+
+        That of a quorum set then ignores the mask, so under a narrow window it is many times too large.
+        """
         p = self.problem
         least = 1 if self.strategy == "tree" else self.workers  # tokens
         return self.workers <= _MOST_COUNTED or (p.mask.hides_nothing and least <= min(p.n_queries, p.n_keys))
