@@ -8,7 +8,7 @@ import numpy as np
 
 from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, plain_arithmetic
 from cqs.checks import check_listener
-from cqs.errors import DTypeError, OptionError, ShapeError, TileError
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, TileError
 from cqs.events import BytesWritten, Emit, ResultMerged
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
@@ -74,9 +74,8 @@ class Tiler:
             remedy = "the plan was made with them" if sink_logits is None else "the plan was made without them"
             raise OptionError.of("sink_logits", rule, "none" if sink_logits is None else "some", remedy)
         problem = plan.problem
-        if sink_logits is not None and tuple(sink_logits.shape) != (*problem.lse_shape[:-1], 1):
-            rule, got = f"be (*B, H, 1) = {(*problem.lse_shape[:-1], 1)}", f"shape {tuple(sink_logits.shape)}"
-            raise ShapeError.of("sink_logits", rule, got, "as in `logits[..., None]`")
+        if sink_logits is not None:
+            _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1))
         self._output: Output = out if isinstance(out, (ArrayOutput, Output)) else ArrayOutput(out)
         if isinstance(self._output, ArrayOutput):
             if not self._output.is_new:
@@ -116,6 +115,8 @@ class Tiler:
             result failed, or after `close`. See `AttentionProblem.signature` for which masks are told apart.
         DTypeError
             If a partial result is not in the accumulators' dtype, and would lose digits unnoticed.
+        BackendError
+            If the results are NumPy arrays, and `out` is of another library.
         OutputError
             If rows cannot be written.
         """
@@ -263,6 +264,9 @@ class Tiler:
             raise TileError(f"task {task.index} has {len(strips)} strips, but {len(result.partials)} results came")
 
     def _check_partial(self, strip: Strip, partial: Partial, leading: tuple[int, ...]) -> None:
+        if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
+            remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
+            raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)
         expected = (*leading, len(strip.query), self._plan.problem.value_width)
         sums = partial.lse if partial.rest is None else partial.rest  # None for CuPy
         if partial.out.shape != expected or not partial.lse.shape == sums.shape == expected[:-1]:
@@ -275,6 +279,13 @@ class Tiler:
                 rule = f"have the accumulator's type, {dtype}, in the result for {strip.tiles[0]}"
                 remedy = "partial results are kept in `problem.accumulator_dtype`, whatever the inputs' type"
                 raise DTypeError.of(name, rule, dtype_name(array), remedy)
+
+
+def _check_sink_logits(logits: Array, shape: tuple[int, ...]) -> None:
+    namespace_of(sink_logits=logits)  # raises unless they are an array
+    if tuple(logits.shape) != shape:
+        got, remedy = f"shape {tuple(logits.shape)}", "as in `logits[..., None]`"
+        raise ShapeError.of("sink_logits", f"be (*B, H, 1) = {shape}", got, remedy)
 
 
 def _brought_bytes(plan: Plan) -> int:

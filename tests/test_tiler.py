@@ -351,3 +351,14 @@ def test_a_file_of_the_wrong_shape_or_type_is_refused(n_more: int, dtype: str, t
     with pytest.raises(ShapeError if n_more else DTypeError, match="`out` must"):
         Tiler(plan, output)
     output.abandon()
+
+
+def test_arguments_of_another_kind_than_the_results_are_refused() -> None:
+    x = np.ones((1, T, 4))
+    plan = Scheduler(3).plan(AttentionProblem.of(x, x, x))
+    result = Worker.of(plan, ArraySource(x, x, x)).run(plan.task(0))
+    with pytest.raises(CQSError, match="`out` must be a NumPy array, as the results are"):
+        Tiler(plan, array_api_strict.empty(x.shape)).add(result)
+    with_sinks = replace(plan, setting=replace(plan.setting, has_sink_logits=True))
+    with pytest.raises(CQSError, match=r"`sink_logits` must .* got list"):
+        Tiler(with_sinks, np.empty_like(x), sink_logits=[[0.5]])
