@@ -179,7 +179,7 @@ def minimality_of(W: int, size: int) -> Minimality:
         reference = next(source for largest, source in _SOURCES.items() if largest >= W)
         return Minimality("cited", W, size, f"{size} is the least size for Z_{W} in the literature", reference)
     by, least = ("counting and an obstruction exclude", bound + 1) if _obstructed(W) else ("counting excludes", bound)
-    return Minimality("unknown", W, size, f"{by} fewer than {least} elements, and no more is known here")
+    return Minimality("unknown", W, size, f"{by} fewer than {least} elements, and no proof here goes further")
 
 
 def _reach(size: int) -> int:

@@ -265,7 +265,7 @@ class Scheduler:
         """Return the strategies that may be used, the preferred one first."""
         T, S = problem.n_queries, problem.n_keys
         if self.strategy == "cqs" and T != S:
-            remedy = "for cross-attention use strategy='tiles', which reads least there"
+            remedy = "for cross-attention use strategy='tiles', or leave it out"
             raise OptionError.of("strategy", "not be 'cqs' when q and k differ in tokens", f"{T} and {S}", remedy)
         if self.strategy in ("ring", "tree") and self.memory is not None:
             way_out = "devices always have one, so" if self.setting.devices else "leave `memory` out, or"
