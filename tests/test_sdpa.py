@@ -131,6 +131,13 @@ def test_everything_is_restored_and_compiled_graphs_are_kept_apart() -> None:
     assert state() == before
 
 
+def test_a_replacement_that_has_ended_is_refused() -> None:
+    with replace_sdpa() as replacement:
+        pass
+    with pytest.raises(OptionError, match="must serve a single `with`"), replacement:
+        pass
+
+
 def test_blocks_may_end_in_the_order_in_which_they_began_as_in_two_threads() -> None:
     before = state()
     with replace_sdpa() as first, replace_sdpa(memory=1) as second:

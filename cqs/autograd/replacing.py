@@ -5,11 +5,11 @@ from concurrent.futures import Executor
 from contextlib import ExitStack
 from importlib import import_module
 from threading import Lock
-from typing import Any, Never
+from typing import Any, Never, Self
 
 from cqs.autograd.sdpa import scaled_dot_product_attention
 from cqs.engines import Engine, as_engine
-from cqs.errors import BackendError, refuse_unknown
+from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.schedule import Scheduler
 
 __all__ = ["replace_sdpa"]
@@ -38,7 +38,7 @@ def replace_sdpa(
     -------
     ExitStack
         Context manager that restores PyTorch's function at the end of a `with` block, or by its method `close`.
-        While several are open, the newest applies. They may be closed in any order.
+        While several are open, the newest applies. They may be closed in any order, and not be used again.
 
     Raises
     ------
@@ -70,7 +70,7 @@ def replace_sdpa(
     def replacement(*arguments: Any, **named: Any) -> Any:  # not a `partial`: `torch.compile` asks for its name
         return scaled_dot_product_attention(*arguments, **(options | named))
 
-    undo = ExitStack()
+    undo = _Once()
     _add(torch, replacement)
     undo.callback(_remove, torch, replacement)
     settings: Any = getattr(torch.compiler, "config", None)
@@ -79,6 +79,22 @@ def replace_sdpa(
         settings.cache_key_tag += tag
         undo.callback(lambda: setattr(settings, "cache_key_tag", "".join(settings.cache_key_tag.rsplit(tag, 1))))
     return undo
+
+
+class _Once(ExitStack):
+    """A context that refuses a second `with`, in which PyTorch would compute attention unnoticed."""
+
+    _is_closed = False
+
+    def __enter__(self) -> Self:
+        if self._is_closed:
+            remedy = "call it again, as in `with cqs.autograd.replace_sdpa():`"
+            raise OptionError.of("replace_sdpa()", "serve a single `with`", "one that is closed", remedy)
+        return self
+
+    def __exit__(self, *error: Any) -> bool | None:
+        self._is_closed = True
+        return super().__exit__(*error)
 
 
 def _add(torch: Any, replacement: Callable[..., Any]) -> None:
