@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from cqs import huggingface
+from cqs.errors import DTypeError
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
 from cqs.masks.conversion import as_mask
@@ -14,6 +15,11 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers", minversion="5.4")
 
 pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
+
+
+def causal_mask(n_keys: int = 5) -> Any:
+    function = transformers.masking_utils.causal_mask_function
+    return mask_of(batch_size=1, q_length=4, kv_length=n_keys, mask_function=function, dtype=torch.float32)
 
 
 def test_masks_become_rules() -> None:
@@ -130,14 +136,14 @@ def test_checkpoints_keep_the_padding_that_their_call_had() -> None:
 
 
 def test_a_mask_that_is_moved_stays_a_rule() -> None:
-    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    mask = causal_mask()
     assert mask.device == torch.device("cpu")
     assert mask.to("cpu", non_blocking=True).cqs_mask == mask.detach().cqs_mask == Causal()
     assert mask.to(torch.float64).dtype == (mask + torch.zeros(4, 5, dtype=torch.float64)).dtype == torch.float64
 
 
 def test_a_change_of_a_copy_does_not_reach_the_mask() -> None:
-    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    mask = causal_mask()
     mask.to("cpu", copy=True).zero_()
     assert isinstance(carried(mask, 4, 5), Causal)
 
@@ -156,10 +162,46 @@ def test_learned_queries_are_for_all_entries() -> None:
 
 
 def test_a_mask_that_is_only_read_stays_a_rule() -> None:
-    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    mask = causal_mask()
     assert torch.vmap(lambda x: x + mask)(torch.ones(3)).shape == (3, 1, 1, 4, 5)
     assert mask[0, 0][0, 0] == mask.cpu()[0, 0, 0, 0] == mask.numpy()[0, 0, 0, 0] == 0
     assert carried(mask, 4, 5) == carried(mask[..., :4], 4, 4) == Causal()
+
+
+def test_sizes_need_no_numbers() -> None:
+    mask = causal_mask()
+    mask.cqs_new = None
+    assert (len(mask), mask.numel(), mask.element_size(), mask.cpu().cqs_mask) == (1, 20, 4, Causal())
+
+
+def test_a_bias_of_zeros_that_is_added_in_place_gets_its_gradient() -> None:
+    mask, bias = causal_mask(), torch.zeros(5, requires_grad=True)
+    mask[...] += bias
+    carried(mask, 4, 5).sum().backward()
+    assert bias.grad.tolist() == [4] * 5
+    assert not mask.detach().requires_grad
+
+
+@pytest.mark.parametrize("ask", [lambda x: x.requires_grad_(), lambda x: setattr(x, "requires_grad", True)])
+def test_a_mask_may_ask_for_its_gradient(ask: Any) -> None:
+    ask(mask := causal_mask())
+    carried(mask, 4, 5).sum().backward()
+    assert torch.equal(mask.grad, torch.ones(1, 1, 4, 5))
+
+
+def test_a_hook_for_a_mask_of_booleans_is_refused() -> None:
+    with pytest.raises(DTypeError, match=r"must be filled with numbers, got False; .* `finfo\(dtype\).min` for False"):
+        causal_mask()[..., 3] = False  # which would let earlier queries see this key
+
+
+def test_a_compiled_layer_may_slice_and_change_masks_of_any_length() -> None:
+    def layer(mask: Any) -> Any:
+        mask[..., 1] = -9
+        return mask[..., 1:] + 0
+
+    compiled = torch.compile(layer, backend="eager")
+    for n in (5, 6, 7):
+        assert torch.equal(compiled(causal_mask(n)), layer(causal_mask(n)))
 
 
 EDITS = {
@@ -175,7 +217,7 @@ EDITS = {
 
 @pytest.mark.parametrize("edit", EDITS)
 def test_changes_through_views_reach_the_mask_and_its_slices(edit: str) -> None:
-    mask = mask_of(batch_size=1, q_length=4, kv_length=5, mask_function=transformers.masking_utils.causal_mask_function)
+    mask = causal_mask()
     earlier, expected = mask[..., :4], mask + 0
     assert (carried(mask, 4, 5), carried(earlier, 4, 4)) == (Causal(), Causal())
     EDITS[edit](mask)

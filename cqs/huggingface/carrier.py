@@ -7,11 +7,17 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from cqs.backend.arrays import is_tensor
+from cqs.backend.arrays import is_tensor, may_have_derivative
+from cqs.backend.graphs import untraced
+from cqs.errors import DTypeError
 from cqs.masks import Mask
 from cqs.types import Array
 
 __all__ = ["MaskCarrier"]
+
+# functions that need no numbers; the first two get and set attributes, such as `shape`
+_OF_FORM = ("__get__", "__set__", "__len__", "size", "dim", "numel", "stride", "element_size", "is_floating_point")
+_FILLING = ("__setitem__", "fill_", "masked_fill_")
 
 
 class MaskCarrier(torch.Tensor):
@@ -31,7 +37,12 @@ class MaskCarrier(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = function.__name__
-        if name in ("__get__", "__set__", "size", "dim", "is_floating_point"):
+        if name in _FILLING and isinstance(args[0], cls) and isinstance(args[-1], bool):
+            remedy = "it is added to the scores, as for 'eager': write 0 for True, and `finfo(dtype).min` for False"
+            raise DTypeError.of("attention_mask", "be filled with numbers", args[-1], remedy)
+        if name == "__set__" and args[1] is True:  # `requires_grad`
+            args[0].cqs_keep()
+        if name in _OF_FORM and getattr(args[0], "cqs_kept", None) is None:
             result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
                 return result
@@ -48,6 +59,7 @@ class MaskCarrier(torch.Tensor):
                 return cls.__torch_function__(function, types, args, kwargs)
         return result
 
+    @untraced
     def cqs_numbers(self) -> Any:
         """Return the numbers that were kept, or else new ones."""
         shared = self.cqs_shared()
@@ -61,6 +73,7 @@ class MaskCarrier(torch.Tensor):
         shared = whole.cqs_shared()
         return None if shared is None else shared[index]
 
+    @untraced
     def cqs_keep(self) -> None:
         """Keep the numbers of the whole mask from now on."""
         if self.cqs_whole is None:
@@ -79,14 +92,19 @@ class MaskCarrier(torch.Tensor):
         is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
         return self if is_same else super().to(*args, **kwargs)
 
+    def cpu(self, *args: Any, **kwargs: Any) -> Any:
+        """Return this tensor if the model is on the CPU, and otherwise its numbers."""
+        return self if self.device.type == "cpu" else super().cpu(*args, **kwargs)
+
     def detach(self) -> Any:
-        """Return this tensor, which has no gradient."""
-        return self
+        """Return this tensor, unless it has been given a gradient."""
+        return super().detach() if may_have_derivative(self.cqs_shared()) else self
 
     def contiguous(self, *args: Any, **kwargs: Any) -> Any:
         """Return this tensor, which has no layout. `generate` asks for that if the cache is static."""
         return self
 
+    @untraced
     def __getitem__(self, index: Any) -> Any:
         cuts = _slices(index, self.ndim)
         if cuts is None or any(range(n)[cut] != range(n) for n, cut in zip(self.shape[:2], cuts, strict=False)):

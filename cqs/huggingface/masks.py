@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from cqs.backend.arrays import may_have_derivative
 from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
@@ -112,7 +113,8 @@ def carried(mask: Array | None, n_queries: int, n_keys: int) -> Mask | Array | N
     if not isinstance(mask, MaskCarrier):
         return mask
     shared = mask.cqs_shared()  # the rule holds as long as views have only been read
-    is_as_made = tuple(mask.shape[-2:]) == (n_queries, n_keys) and (shared is None or shared.equal(mask.cqs_new()))
+    is_unchanged = shared is None or (not may_have_derivative(shared) and shared.equal(mask.cqs_new()))
+    is_as_made = is_unchanged and tuple(mask.shape[-2:]) == (n_queries, n_keys)
     content: Mask | Array = mask.cqs_mask if is_as_made else mask.cqs_numbers()
     return content
 
