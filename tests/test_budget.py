@@ -216,6 +216,17 @@ def test_more_heads_move_no_more_than_each_head_by_itself(tokens: int) -> None:
     assert eight.traffic.moved <= 8 * one.traffic.moved
 
 
+@pytest.mark.parametrize("kernel", ["numpy", "numba"])
+def test_larger_blocks_do_not_take_the_room_of_queries(kernel: str) -> None:
+    from cqs.schedule import Scheduler
+
+    setting = Setting(kernel, threads=2, in_flight=1, is_staged=True, output="written", keeps_lse=False)
+    problem = cqs.plan(*[(1, 262144, 64)] * 3).problem
+    for mib in range(16, 42, 2):
+        quorums, grid = (Scheduler(None, name, mib << 20, setting).plan(problem) for name in ("cqs", "tiles"))
+        assert grid.traffic.moved <= 2 / 3 * quorums.traffic.moved, mib
+
+
 def test_ring_and_tree_are_not_planned_under_a_budget() -> None:
     x = np.zeros((1, 10, 4))
     with pytest.raises(OptionError, match=r"`strategy` must be 'cqs', 'tiles' or 'auto' under a budget, got 'ring'"):

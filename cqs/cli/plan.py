@@ -131,7 +131,9 @@ def _why_not_tiles(args: Arguments, plan: Plan) -> str:
         return ""
     if args.workers is not None:
         return "auto takes cqs where --workers is given, since so many tasks can go elsewhere"
-    return "auto goes by typical rates" if args.memory is not None else "auto compares the two under --memory only"
+    if args.memory is None:
+        return "auto compares the two under --memory only"
+    return "auto goes by typical rates, and also counts that small blocks of scores are slower"
 
 
 def _describe(args: Arguments, rates: Rates) -> str:

@@ -68,6 +68,7 @@ _DEVICE_LEVELS = (
 )
 MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
+_WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
 _SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
@@ -130,7 +131,8 @@ def best_within(
     """Return the candidate that is predicted to be fastest among those that hold at most `memory` bytes, if any does.
 
     Candidates within 1 % of the fastest count as equal, as predictions are no more accurate than that. Of these, the
-    one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results.
+    one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results. From files,
+    one of the same strategy that takes up to 5 % longer is preferred if it moves at most half as many bytes.
 
     Parameters
     ----------
@@ -150,10 +152,11 @@ def best_within(
     n_at_once = len(setting.devices) or (0 if setting.is_one_by_one else setting.n_cpus)
     fitting: list[tuple[float, Candidate]] = []
     fastest, enough = inf, memory + memory // 8  # a family of a group may need a little less than the last
+    slack = _WORTH_HALF if setting.is_staged and not setting.devices else _AS_FAST
 
     def is_worth_a_try(families: list[_Family]) -> bool:
         """Whether a group may be fast enough, and is not much too large even where it needs the least memory."""
-        is_slow = families[0].at(1).least_seconds(flops) > _AS_FAST * fastest
+        is_slow = families[0].at(1).least_seconds(flops) > slack * fastest
         return not is_slow and families[-1].first_within(enough, workers) is not None
 
     for strategy, variant in product(strategies, _fewer(setting)):
@@ -167,10 +170,19 @@ def best_within(
                 timed = [(x.seconds(flops), x) for x in tried if x.projected_bytes <= memory]
                 fastest = min([fastest, *(seconds for seconds, _ in timed)])
                 fitting += timed
-    near = [candidate for seconds, candidate in fitting if seconds <= _AS_FAST * fastest]
-    moved = [candidate.traffic for candidate in near]
-    sizes = [(x.results, x.moved) if setting.keeps_results else (x.moved,) for x in moved]
-    return near[sizes.index(min(sizes))] if near else None
+    return _chosen(fitting, fastest, slack) if fitting else None
+
+
+def _chosen(timed: list[tuple[float, Candidate]], fastest: float, slack: float) -> Candidate:
+    """Return the best of candidates with their seconds; see `best_within`."""
+
+    def size(candidate: Candidate) -> tuple[int, int]:
+        traffic = candidate.traffic
+        return traffic.results * candidate.setting.keeps_results, traffic.moved
+
+    best = min((x for seconds, x in timed if seconds <= _AS_FAST * fastest), key=size)
+    least = min((x for seconds, x in timed if seconds <= slack * fastest and x.strategy == best.strategy), key=size)
+    return least if 2 * least.traffic.moved <= best.traffic.moved else best
 
 
 @dataclass(frozen=True, slots=True)
