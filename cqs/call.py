@@ -174,7 +174,8 @@ def _begun(
         check_memory(plan.problem, place.memory, lambda: plan.projected_bytes, plan.setting.kernel == "reference")
     if job is None or not is_run:
         return place, plan, job, chosen
-    job = replace(job, source=place.source).begin(plan)
+    path = Path(os.path.realpath(out)) if isinstance(out, str | os.PathLike) else None
+    job = replace(job, source=place.source).begin(plan, path)
     place, plan = decide(job)  # the plan may differ if another run has just begun the job
     return place, plan, job, chosen_tasks(tasks, len(plan))
 

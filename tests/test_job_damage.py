@@ -157,15 +157,13 @@ def test_a_disk_without_room_is_found_out_at_the_start(qkv: Arrays, job: Path, m
 
 
 def test_an_output_on_the_same_disk_counts(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    needed = cqs.plan(*qkv, workers=7).traffic.results
-
-    def usage(_: Path) -> Any:
-        return type("Usage", (), {"free": needed - sum(x.stat().st_size for x in job.parent.glob("out.*"))})
-
-    monkeypatch.setattr("shutil.disk_usage", usage)
-    with pytest.raises(cqs.errors.OutputError, match=r"needs .* for results, .* are free; free some"):
-        cqs.attention(*qkv, job=job, workers=7, out=job.parent / "out.npy")
-    assert not any(job.parent.glob("out.*"))
+    traffic, out = cqs.plan(*qkv, workers=7).traffic, job.parent / "out.npy"
+    monkeypatch.setattr("shutil.disk_usage", lambda path: type("Usage", (), {"free": traffic.results}))
+    with pytest.raises(cqs.errors.OutputError, match=r"needs .* for results, .* are free beside the output; free some"):
+        cqs.attention(*qkv, job=job, workers=7, out=out)
+    assert not job.exists()
+    out.with_name("out.npy.unfinished").write_bytes(bytes(traffic.written))  # a killed run has left its space
+    cqs.attention(*qkv, job=job, workers=7, out=out)
 
 
 def test_a_disk_that_fills_up_leaves_what_was_kept(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import is_there, refuse_url
+from cqs.sources.files import is_there, refuse_url, unfinished_of
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
 
@@ -172,11 +172,16 @@ class JobDirectory:
                     damaged.append(i)
         return damaged
 
-    def check_room(self, n_bytes: int) -> None:
-        """Raise an `OutputError` if the disk has less than `n_bytes` of free space."""
-        free = shutil.disk_usage(self.path if self.path.exists() else self.path.parent).free
+    def check_room(self, n_bytes: int, out: Path | None = None, out_bytes: int = 0) -> None:
+        """Raise an `OutputError` unless the disk has `n_bytes` of free space, beside an output if that is on it."""
+        place, beside = self.path if self.path.exists() else self.path.parent, ""
+        free = shutil.disk_usage(place).free
+        if out is not None and out.parent.stat().st_dev == place.stat().st_dev:
+            left = unfinished_of(out)  # by a killed run; it is taken over
+            taken = sum(file.stat().st_size for file in (left, *left.rglob("*")) if file.is_file())
+            free, beside = max(free + taken - out_bytes, 0), " beside the output"
         if free < n_bytes:
-            got = f"{format_bytes(free)} are free"
+            got = f"{format_bytes(free)} are free{beside}"
             remedy = "free some, choose another place for `job`, or take fewer workers"
             raise OutputError(f"{self.path} needs {format_bytes(n_bytes)} for results, {got}; {remedy}")
 

@@ -4,6 +4,7 @@ import sys
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
@@ -116,11 +117,12 @@ class Job:
         _same("strategy", None if scheduler.strategy == "auto" else scheduler.strategy, cut.strategy)
         return scheduler.plan_cut(problem, cut)
 
-    def begin(self, plan: Plan) -> "Job":
+    def begin(self, plan: Plan, out: Path | None = None) -> "Job":
         """Create the directory, or check that the inputs are those that the job was begun with. O(N D).
 
         The returned job has a manifest. If another run began the job in the meantime, its plan may differ from `plan`,
-        and must be used instead. Input files that are unchanged since the job was begun are not read.
+        and must be used instead. Input files that are unchanged since the job was begun are not read. `out` is the
+        path of an output that is about to take space, perhaps on the same disk.
 
         Raises
         ------
@@ -129,8 +131,10 @@ class Job:
         OutputError
             If the directory cannot be written to, or the disk has no room for the missing results.
         """
-        earlier = self.manifest
-        self.check_room(plan, len(self.missing(range(len(plan)))))
+        n_missing, earlier = len(self.missing(range(len(plan)))), self.manifest
+        if plan.is_counted:
+            traffic = plan.traffic
+            self.directory.check_room(traffic.results * n_missing // max(len(plan), 1), out, traffic.written)
         inputs = {name: self._contents(name, earlier.inputs[name] if earlier else {}, plan.setting) for name in _INPUTS}
         manifest = Manifest(self.identity, inputs, len(plan), plan.setting.kernel, plan.cut)
         begun = self.directory.create(earlier or manifest)
@@ -141,10 +145,6 @@ class Job:
                 rule = f"be of this call: it was started with another `{name}`"
                 raise OptionError.of("job", rule, str(self.directory.path), "give the same, or start another job")
         return job
-
-    def check_room(self, plan: Plan, n_tasks: int) -> None:
-        """Raise an `OutputError` if the disk has no room for the results of so many tasks of the plan."""
-        self.directory.check_room(plan.traffic.results * n_tasks // max(len(plan), 1) if plan.is_counted else 0)
 
     def missing(self, tasks: Sequence[int]) -> Sequence[int]:
         """Return the given tasks without those whose results are already saved. They take 8 bytes each."""

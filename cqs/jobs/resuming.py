@@ -41,7 +41,6 @@ class ResumingEngine:
         place = _Results(self.job.directory, self.job.manifest)
         tasks = range(len(plan)) if tasks is None else tasks
         missing = self.job.missing(tasks)
-        self.job.check_room(plan, len(missing))  # again, now that a .npy output has reserved its space
         saved = _Without(tasks, missing)
         comes_from_device = bool(plan.setting.devices)  # then results are saved after their download
 
