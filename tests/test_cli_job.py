@@ -42,6 +42,7 @@ def test_verify_checks_the_borders_of_a_job(cli: Run) -> None:
     out[..., 3 * out.shape[-2] // 7, :] += 1
     np.save("out.npy", out)
     assert [cli(line)[0] for line in (verify, f"{verify} --job run.job")] == [0, 1]
+    assert "`--job` must be the directory of a job, got typo.job" in cli(f"{verify} --job typo.job")[2]
 
 
 def test_a_job_says_how_far_it_has_come(cli: Run) -> None:

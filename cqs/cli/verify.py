@@ -6,6 +6,7 @@ import sys
 from dataclasses import replace
 from functools import partial
 from math import prod
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
@@ -16,6 +17,7 @@ from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_arr
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, whole
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
+from cqs.jobs import JobDirectory
 from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
@@ -159,6 +161,8 @@ def _rows(text: str) -> int | None:
 def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, Any]]:
     """Return the plan of a run with these options, and its mask and score arguments."""
     q, k, v = inputs
+    if args.job is not None and JobDirectory(Path(args.job)).manifest() is None:  # else a new one would be planned
+        raise OptionError.of("--job", "be the directory of a job", args.job, "give what the run was given")
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
     of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel", "job")}
