@@ -171,7 +171,7 @@ def test_a_mask_that_is_only_read_stays_a_rule() -> None:
 def test_sizes_need_no_numbers() -> None:
     mask = causal_mask()
     mask.cqs_new = None
-    assert (len(mask), mask.numel(), mask.element_size(), mask.cpu().cqs_mask) == (1, 20, 4, Causal())
+    assert (len(mask), mask.numel(), torch.numel(input=mask), mask.element_size()) == (1, 20, 20, 4)
 
 
 def test_a_bias_of_zeros_that_is_added_in_place_gets_its_gradient() -> None:
@@ -189,9 +189,12 @@ def test_a_mask_may_ask_for_its_gradient(ask: Any) -> None:
     assert torch.equal(mask.grad, torch.ones(1, 1, 4, 5))
 
 
-def test_a_hook_for_a_mask_of_booleans_is_refused() -> None:
-    with pytest.raises(DTypeError, match=r"must be filled with numbers, got False; .* `finfo\(dtype\).min` for False"):
-        causal_mask()[..., 3] = False  # which would let earlier queries see this key
+@pytest.mark.parametrize("value", [False, torch.tensor(False)], ids=["bool", "tensor"])
+def test_a_hook_for_a_mask_of_booleans_is_refused(value: Any) -> None:
+    with pytest.raises(DTypeError, match=r"must be filled with numbers, got booleans; .* `finfo\(dtype\).min` for"):
+        causal_mask()[..., 3] = value  # which would let earlier queries see this key
+    with pytest.raises(DTypeError, match="must be filled with numbers"):
+        causal_mask().masked_fill(torch.arange(5) == 3, value=value)
 
 
 def test_a_compiled_layer_may_slice_and_change_masks_of_any_length() -> None:

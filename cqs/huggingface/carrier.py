@@ -17,7 +17,7 @@ __all__ = ["MaskCarrier"]
 
 # functions that need no numbers; the first two get and set attributes, such as `shape`
 _OF_FORM = ("__get__", "__set__", "__len__", "size", "dim", "numel", "stride", "element_size", "is_floating_point")
-_FILLING = ("__setitem__", "fill_", "masked_fill_")
+_FILLING = ("__setitem__", "fill_", "masked_fill_", "masked_fill")
 
 
 class MaskCarrier(torch.Tensor):
@@ -37,18 +37,18 @@ class MaskCarrier(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = function.__name__
-        if name in _FILLING and isinstance(args[0], cls) and isinstance(args[-1], bool):
-            remedy = "it is added to the scores, as for 'eager': write 0 for True, and `finfo(dtype).min` for False"
-            raise DTypeError.of("attention_mask", "be filled with numbers", args[-1], remedy)
+        first = args[0] if args else None
+        if name in _FILLING and isinstance(first, cls):
+            _refuse_booleans((kwargs or {}).get("value", args[-1]))
         if name == "__set__" and args[1] is True:  # `requires_grad`
             args[0].cqs_keep()
-        if name in _OF_FORM and getattr(args[0], "cqs_kept", None) is None:
+        if name in _OF_FORM and getattr(first, "cqs_kept", None) is None:
             result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
                 return result
         is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
-        if (is_in_place or (kwargs or {}).get("inplace")) and args and isinstance(args[0], cls):
-            args[0].cqs_keep()
+        if (is_in_place or (kwargs or {}).get("inplace")) and isinstance(first, cls):
+            first.cqs_keep()
         masks = {id(x): x for x in tree_leaves((args, kwargs)) if isinstance(x, cls)}
         numbers = {n: mask.cqs_numbers() for n, mask in masks.items()}
         given, named = tree_map_only(cls, lambda mask: numbers[id(mask)], (args, kwargs or {}))
@@ -92,10 +92,6 @@ class MaskCarrier(torch.Tensor):
         is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
         return self if is_same else super().to(*args, **kwargs)
 
-    def cpu(self, *args: Any, **kwargs: Any) -> Any:
-        """Return this tensor if the model is on the CPU, and otherwise its numbers."""
-        return self if self.device.type == "cpu" else super().cpu(*args, **kwargs)
-
     def detach(self) -> Any:
         """Return this tensor, unless it has been given a gradient."""
         return super().detach() if may_have_derivative(self.cqs_shared()) else self
@@ -112,6 +108,13 @@ class MaskCarrier(torch.Tensor):
         part = self.cqs_part(*cuts[2:])
         part.cqs_whole = self, cuts
         return part
+
+
+def _refuse_booleans(value: Any) -> None:
+    """Refuse what a hook for the boolean mask of 'sdpa' writes: its False would make a key visible."""
+    if isinstance(value, bool) or getattr(value, "dtype", None) is torch.bool:
+        remedy = "it is added to the scores, as for 'eager': write 0 for True, and `finfo(dtype).min` for False"
+        raise DTypeError.of("attention_mask", "be filled with numbers", "booleans", remedy)
 
 
 def _is_view(result: Any, numbers: Array) -> bool:
