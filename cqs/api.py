@@ -160,8 +160,9 @@ def attention(
         Where to write the output. An array must have the dtype of q, or float32 for float16 and bfloat16 inputs, which
         saves a separate accumulator. Its contents are undefined if the call fails. A path must end in `.npy` or
         `.zarr`. The file appears when it is complete, and **replaces an existing one** without asking, unless an input
-        is read from it, or there was none at the start; both are errors. The file has the dtype of q, or float32 for
-        bfloat16. An array on disk (Zarr, h5py) gets each row once, and its `attrs["cqs"]` says whether it is complete.
+        is read from it, or it has only appeared during the call; then the call raises. The file has the dtype of q, or
+        float32 for bfloat16. An array on disk (Zarr, h5py) gets each row once, and its `attrs["cqs"]` says whether it
+        is complete.
     job : path, optional
         Directory that keeps the result of each task as soon as it is computed; created if it does not exist. After an
         interruption, the same call with the same `job` reuses these results, computes the rest, and returns the same

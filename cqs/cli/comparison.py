@@ -59,7 +59,7 @@ def _cells(plan: Plan, rates: Rates) -> dict[str, str]:
         "tasks": f"{len(plan):,}",
         "bytes held": f"{format_bytes(plan.projected_bytes)} at most",
         "bytes read": about + format_bytes(t.read),
-        "bytes spilled": about + format_bytes(t.spilled),
+        "bytes spilled": (about if t.spilled else "") + format_bytes(t.spilled),
         "bytes written": format_bytes(t.written),
         "bytes moved": about + format_bytes(t.moved),
         "work": f"{format_count(p.flops(p.n_pairs))}FLOP",

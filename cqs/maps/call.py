@@ -35,7 +35,7 @@ from cqs.types import Array, Floats, InputLike
 
 __all__ = ["attention_map"]
 
-_MOST_SUM = 1.1  # of a row of the map, with room for a log-sum-exp that was computed in 16 bits
+_MOST_SUM = 1.1  # of a row of the map, with room for a log-sum-exp of another kernel
 
 
 @untraced
@@ -112,7 +112,7 @@ def attention_map(
     Warns
     -----
     RuntimeWarning
-        If a row sums to more than 1.1 with the given `lse`. One that is too large cannot be noticed.
+        If a row sums to more than 1.1 with the given `lse`. Smaller sums may be right, and get no warning.
 
     Notes
     -----
@@ -197,7 +197,8 @@ def _warn_of_sums(weights: Floats) -> None:
         most = np.fmax.reduce(weights.sum(axis=-1), axis=None, initial=0)
     if most > _MOST_SUM:
         message = f"`lse` does not fit these scores: a row of the map sums to {most:.3g}, not to 1; "
-        message += "repeat the options of the call that returned it, such as `is_causal`, or leave it out"
+        message += "repeat the options of its call, such as `is_causal`, and never round it to 16 bits; "
+        message += "or leave it out"
         warnings.warn(message, RuntimeWarning, stacklevel=4)
 
 

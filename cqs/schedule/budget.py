@@ -131,8 +131,8 @@ def best_within(
     """Return the candidate that is predicted to be fastest among those that hold at most `memory` bytes, if any does.
 
     Candidates within 1 % of the fastest count as equal, as predictions are no more accurate than that. Of these, the
-    one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results. From files,
-    one of the same strategy that takes up to 5 % longer is preferred if it moves at most half as many bytes.
+    one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results. If a CPU reads
+    files, the same choice is made among those of that strategy within 5 %, and wins if it moves at most half as much.
 
     Parameters
     ----------
