@@ -44,7 +44,8 @@ def backward(q: np.ndarray, k: np.ndarray, **options: Any) -> Callable[..., Any]
 
 def test_a_map_of_transposed_keys() -> None:
     q, k = ones(512, 1, 64), ones(128, 512, 64).swapaxes(0, 1)
-    holds(partial(cqs.attention_map, q, k, ones(512, 1), rows=1, columns=1), 6)
+    lse = np.full((512, 1), 8 + np.log(128), np.float32)
+    holds(partial(cqs.attention_map, q, k, lse, rows=1, columns=1), 6)
 
 
 def test_keys_that_blas_does_not_take() -> None:

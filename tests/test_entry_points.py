@@ -16,7 +16,7 @@ LSE = cqs.attention(X, X, X, softcap=2.0, scale=0.5, kernel="numpy", return_lse=
 CALLS: dict[str, Callable[..., Any]] = {
     "attention": lambda q=X, **options: cqs.attention(q, X, X, kernel="numpy", **options),
     "gradients": lambda q=X, lse=LSE, **options: cqs.attention_backward(X, q, X, X, X, lse, **options)[0],
-    "map": lambda q=X, lse=LSE, **options: cqs.attention_map(q, X, lse, **options),
+    "map": lambda q=X, lse=None, **options: cqs.attention_map(q, X, lse, **options),
 }
 pytestmark = pytest.mark.parametrize("name", CALLS)
 
