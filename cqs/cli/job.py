@@ -11,7 +11,7 @@ from cqs.errors import OptionError
 from cqs.jobs import JobDirectory, Manifest, words_of
 from cqs.units import format_bytes, plural
 
-__all__ = ["JobProgress", "add_parser", "command", "progress_of", "ranges"]
+__all__ = ["JobProgress", "add_parser", "command", "opened_job", "progress_of", "ranges"]
 
 _EPILOG = """\
 A job is a directory that `cqs run --job DIR` keeps the results of tasks in.
@@ -69,17 +69,18 @@ def progress_of(job: str) -> JobProgress:
     OptionError
         If the directory does not contain a job.
     """
-    directory, begun = _opened(job)
+    directory, begun = opened_job("DIR", job)
     done = directory.done(begun)
     missing = [i for i in range(begun.n_tasks) if not done[i]]
     return JobProgress(job, begun.n_tasks, sum(done), directory.n_bytes(), ranges(missing))
 
 
-def _opened(job: str) -> tuple[JobDirectory, Manifest]:
+def opened_job(option: str, job: str) -> tuple[JobDirectory, Manifest]:
+    """Return the directory and manifest of the job that an option names. Raise an `OptionError` if there is none."""
     directory = JobDirectory(Path(job))
     begun = directory.manifest()
     if begun is None:
-        raise OptionError.of("DIR", "be the directory of a job", job, "give what --job was given")
+        raise OptionError.of(option, "be the directory of a job", job, "give what --job was given")
     return directory, begun
 
 
@@ -97,7 +98,7 @@ def ranges(numbers: Sequence[int]) -> str:
 
 def command(args: Arguments) -> int:
     """Run the command."""
-    progress, (_, begun) = progress_of(args.job), _opened(args.job)
+    progress, (_, begun) = progress_of(args.job), opened_job("DIR", args.job)
     if args.json:
         print_json(asdict(progress) | {"manifest": json.loads(begun.to_json())})
         return 0

@@ -28,6 +28,7 @@ from cqs.jobs.directory import MANIFEST
 from cqs.progress import run_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE, NpyOutput
+from cqs.sources.files import size_of
 from cqs.sources.overlap import is_in
 from cqs.trace import Counters, Recorder, TraceFile
 from cqs.units import format_bytes, format_count, format_seconds, plural
@@ -215,13 +216,9 @@ def _print(args: Arguments, plan: Plan, targets: dict[str, Path], seconds: float
         of_job = {} if progress is None else {"job": asdict(progress)}
         print_json({**output, **speed, **of_job, "counters": asdict(counters), "plan": plan_json(plan, summary)})
     elif not args.quiet:
-        sizes = [f"{getattr(args, name)} ({format_bytes(_size(path))})" for name, path in targets.items()]
+        sizes = [f"{getattr(args, name)} ({format_bytes(size_of(path))})" for name, path in targets.items()]
         rate = format_seconds(seconds) + (f", {format_count(flops / seconds)}FLOP/s" if flops else "")
         rows = [("moved", moved(counters)), ("time", rate)]
         rows += [] if progress is None else [("job", f"computed {plural(counters.n_tasks, 'task')}; {progress}")]
         rows += [("written", ", ".join(sizes))] if sizes else []
         print_table("cqs run", [*plan_rows(plan, summary), *rows])
-
-
-def _size(path: Path) -> int:
-    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())

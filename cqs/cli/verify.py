@@ -6,7 +6,6 @@ import sys
 from dataclasses import replace
 from functools import partial
 from math import prod
-from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
@@ -14,10 +13,10 @@ from typing import Any
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
 from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
+from cqs.cli.job import opened_job
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, whole
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
-from cqs.jobs import JobDirectory
 from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
@@ -161,8 +160,8 @@ def _rows(text: str) -> int | None:
 def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, Any]]:
     """Return the plan of a run with these options, and its mask and score arguments."""
     q, k, v = inputs
-    if args.job is not None and JobDirectory(Path(args.job)).manifest() is None:  # else a new one would be planned
-        raise OptionError.of("--job", "be the directory of a job", args.job, "give what the run was given")
+    if args.job is not None:
+        opened_job("--job", args.job)  # `cqs.plan` would take a wrong path for a new job
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
     of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel", "job")}

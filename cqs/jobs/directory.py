@@ -15,7 +15,7 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import is_there, refuse_url, unfinished_of
+from cqs.sources.files import is_there, refuse_url, size_of, unfinished_of
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
 
@@ -177,8 +177,7 @@ class JobDirectory:
         place, beside = self.path if self.path.exists() else self.path.parent, ""
         free = shutil.disk_usage(place).free
         if out is not None and out.parent.stat().st_dev == place.stat().st_dev:
-            left = unfinished_of(out)  # by a killed run; it is taken over
-            taken = sum(file.stat().st_size for file in (left, *left.rglob("*")) if file.is_file())
+            taken = size_of(unfinished_of(out))  # left by a killed run, and taken over
             free, beside = max(free + taken - out_bytes, 0), " beside the output"
         if free < n_bytes:
             got = f"{format_bytes(free)} are free{beside}"

@@ -34,6 +34,7 @@ __all__ = [
     "rename",
     "replaced_error",
     "settle",
+    "size_of",
     "try_hold",
     "unfinished_of",
     "write_at",
@@ -158,6 +159,11 @@ def is_there(path: Path) -> bool:
     return True
 
 
+def size_of(path: Path) -> int:
+    """Return the bytes of a file, or of all files in a directory; 0 if there is none."""
+    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+
+
 def unfinished_of(target: Path) -> Path:
     """Return the path of an output until it is complete. It is in the same directory, so a rename finishes it."""
     return target.with_name(f"{target.name}.unfinished")
@@ -269,6 +275,8 @@ def release(descriptor: int, target: Path) -> None:
 
 def keep(file: Any, target: Path, replaces: bool = True) -> bool:
     """Rename the unfinished file of an output to its final name, and close it. If that fails, it keeps its name.
+
+    Unless it `replaces` one, a file that has the final name raises a `FileExistsError`.
 
     Return False, and keep nothing, if the file was removed or replaced. Another run does so only where locks have no
     effect: some file systems of clusters have none, or only between processes of the same machine.

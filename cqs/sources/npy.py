@@ -9,7 +9,6 @@ import platform
 import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import product
 from math import prod
 from operator import mul
@@ -20,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
+from cqs.caching import lazy_property
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error, read_at, settle
 from cqs.sources.on_disk import native
@@ -150,7 +150,7 @@ class _Elsewhere:
     def close(self) -> None:
         """Do nothing: the caller has opened nothing."""
 
-    @cached_property
+    @lazy_property
     def _opened(self) -> NpyInput:
         opened = NpyInput(self.path)
         if opened.stamp[:2] != self.stamp[:2]:  # the inode of a copy differs
