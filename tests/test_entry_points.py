@@ -1,6 +1,7 @@
 """Attention, its gradients and its maps treat the same arguments alike."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ LSE = cqs.attention(X, X, X, softcap=2.0, scale=0.5, kernel="numpy", return_lse=
 CALLS: dict[str, Callable[..., Any]] = {
     "attention": lambda q=X, **options: cqs.attention(q, X, X, kernel="numpy", **options),
     "gradients": lambda q=X, lse=LSE, **options: cqs.attention_backward(X, q, X, X, X, lse, **options)[0],
-    "map": lambda q=X, lse=None, **options: cqs.attention_map(q, X, lse, **options),
+    "map": lambda q=X, lse=LSE, **options: cqs.attention_map(q, X, lse, **options),
 }
 pytestmark = pytest.mark.parametrize("name", CALLS)
 
@@ -24,12 +25,13 @@ pytestmark = pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize("option", ["scale", "softcap"])
 def test_a_number_may_be_a_tensor_unless_it_needs_a_gradient(name: str, option: str) -> None:
     torch = pytest.importorskip("torch")
-    due, trained = CALLS[name](**{option: 0.5}), torch.nn.Parameter(torch.tensor(0.5))
-    np.testing.assert_array_equal(CALLS[name](**{option: torch.tensor(0.5)}), due)
+    call = partial(CALLS[name], lse=None) if name == "map" else CALLS[name]  # `LSE` is that of other scores
+    due, trained = call(**{option: 0.5}), torch.nn.Parameter(torch.tensor(0.5))
+    np.testing.assert_array_equal(call(**{option: torch.tensor(0.5)}), due)
     with torch.no_grad():
-        np.testing.assert_array_equal(CALLS[name](**{option: trained}), due)
+        np.testing.assert_array_equal(call(**{option: trained}), due)
     with pytest.raises(CQSError, match=f"`{option}` must"):
-        CALLS[name](**{option: trained})
+        call(**{option: trained})
 
 
 @pytest.mark.parametrize("option", ["strategy", "workers", "memory", "is_causal", "scale", "softcap", "engine"])

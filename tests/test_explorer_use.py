@@ -169,12 +169,12 @@ def test_it_plays_pauses_and_stops_at_the_end(page):
     page.at("play").click()
     assert page.text("play") == "Pause"
     assert page.at("summary").get_attribute("aria-live") == "off"  # announcing every step would be too much
-    page.wait_for("explorer.state().done >= 2")
+    page.wait_for("explorer.state().done >= 2", 10)
     page.at("play").click()
     assert (page.text("play"), page.state["isPlaying"]) == ("Play", False)
     assert page.at("summary").get_attribute("aria-live") == "polite"
     page.at("play").click()
-    page.wait_for("explorer.state().done === 7")
+    page.wait_for("explorer.state().done === 7", 15)
     assert not page.state["isPlaying"]
 
 

@@ -9,9 +9,11 @@ import sys
 import threading
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import closing
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import ml_dtypes
 import numpy as np
@@ -269,6 +271,15 @@ def test_other_processes_need_neither_the_same_folder_nor_the_same_inode(
     again = pickle.loads(sent)  # an error here would end the connection to a Dask worker, and the run would hang
     with pytest.raises(SourceError, match=r"cannot be read: .*check the path"):
         again.read(None, 3, 8)
+
+
+def test_a_task_opens_a_file_once(files: list[Path]) -> None:
+    with closing(NpyInput(files[0])) as source:
+        sent = pickle.loads(pickle.dumps(source))
+    with patch("cqs.sources.npy.NpyInput", wraps=NpyInput) as opening:
+        for start in (0, 3):
+            sent.read(None, start, 8)
+    assert opening.call_count == 1
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files that Linux has")
