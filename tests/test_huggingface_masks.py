@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from cqs import huggingface
-from cqs.errors import DTypeError
+from cqs.errors import DTypeError, OptionError
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
 from cqs.masks.conversion import as_mask
@@ -187,6 +187,8 @@ def test_a_mask_may_ask_for_its_gradient(ask: Any) -> None:
     ask(mask := causal_mask())
     carried(mask, 4, 5).sum().backward()
     assert torch.equal(mask.grad, torch.ones(1, 1, 4, 5))
+    with pytest.raises(OptionError, match="must be whole to require a gradient, got a slice"):
+        ask(causal_mask()[..., :4])
 
 
 @pytest.mark.parametrize("value", [False, torch.tensor(False)], ids=["bool", "tensor"])

@@ -9,7 +9,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.backend.graphs import untraced
-from cqs.errors import DTypeError
+from cqs.errors import DTypeError, OptionError
 from cqs.masks import Mask
 from cqs.types import Array
 
@@ -39,9 +39,9 @@ class MaskCarrier(torch.Tensor):
         name = function.__name__
         first = args[0] if args else None
         if name in _FILLING and isinstance(first, cls):
-            _refuse_booleans((kwargs or {}).get("value", args[-1]))
-        if name == "__set__" and args[1] is True:  # `requires_grad`
-            args[0].cqs_keep()
+            _refuse_booleans(_value(args, kwargs, "value"))
+        if name in ("__set__", "requires_grad_") and _value(args, kwargs, "requires_grad") is True:
+            args[0].cqs_keep_as_leaf()
         if name in _OF_FORM and getattr(first, "cqs_kept", None) is None:
             result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
@@ -81,6 +81,13 @@ class MaskCarrier(torch.Tensor):
         else:
             self.cqs_whole[0].cqs_keep()
 
+    def cqs_keep_as_leaf(self) -> None:
+        """Keep the numbers, so that they can hold a gradient. Those of a slice are a new view each time, and cannot."""
+        if self.cqs_whole is not None:
+            remedy = "ask the whole mask for it, or a `clone()` of the slice"
+            raise OptionError.of("attention_mask", "be whole to require a gradient", "a slice", remedy)
+        self.cqs_keep()
+
     @property
     def device(self) -> Any:  # type: ignore[override]
         """Device of the model."""
@@ -108,6 +115,11 @@ class MaskCarrier(torch.Tensor):
         part = self.cqs_part(*cuts[2:])
         part.cqs_whole = self, cuts
         return part
+
+
+def _value(args: Any, kwargs: Any, name: str) -> Any:
+    """Return the last argument of a method, which may be given by this name; True, its default, if there is none."""
+    return (kwargs or {}).get(name, args[-1] if len(args) > 1 else True)
 
 
 def _refuse_booleans(value: Any) -> None:
