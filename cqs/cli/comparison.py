@@ -68,7 +68,7 @@ def _cells(plan: Plan, rates: Rates) -> dict[str, str]:
 
 
 def _ignores_mask(plan: Plan) -> bool:
-    """Whether the traffic of a plan is that without its mask, which may hide most of what tasks would read."""
+    """Whether a plan's traffic is that without its mask, which may hide most of it. A causal one hides little."""
     mask = plan.problem.mask
     return plan.strategy == "cqs" and not (plan.is_counted or mask.hides_nothing or mask == Causal())
 
