@@ -270,6 +270,18 @@ def test_contrasts_are_those_of_wcag_aa(page, dark):
     assert [each for each in graphics if each[1] < 3] == []
 
 
+@pytest.mark.parametrize(("scheme", "is_dark"), [("slate", True), ("default", False)])
+def test_the_switch_of_the_documentation_wins_over_the_system(page, scheme, is_dark):
+    page.emulate(dark=not is_dark).open()
+    key = page.run("return new URL('..', location).pathname + '.__palette'")
+    page.run("localStorage.setItem(arguments[0], JSON.stringify({color: {scheme: arguments[1]}}))", key, scheme)
+    try:
+        ground = page.open("W=13").run("return getComputedStyle(document.body).backgroundColor")
+    finally:
+        page.run("localStorage.clear()")
+    assert (ground != "rgb(255, 255, 255)") == is_dark
+
+
 def test_every_control_and_picture_has_a_role_and_a_name(page):
     page.open("W=13&worker=2")
     page.run("document.querySelector('details').open = true")

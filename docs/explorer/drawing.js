@@ -8,12 +8,12 @@ window.Explorer = window.Explorer || {};
   const MOST_LABELLED = 31; // workers; beyond it numbers would be too small to read
   const LEAST_NUMBERED = 15; // CSS pixels of a tile that has room for a number
   const BESIDE_MATRIX = 170; // CSS pixels of height for the buttons above the matrix, and the words below it
-  const dark = matchMedia("(prefers-color-scheme: dark)");
+  const isDark = () => document.documentElement.classList.contains("dark");
   const theme = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
   // One colour for each worker; on a dark page without the darkest, as the library does without the palest.
   function workerColour(i, W) {
-    const from = dark.matches ? 0.22 : 0;
+    const from = isDark() ? 0.22 : 0;
     const place = (from + ((1 - from) * i) / Math.max(W - 1, 1)) * (colours.length - 1);
     const [low, part] = [Math.floor(place), place % 1];
     const high = Math.min(low + 1, colours.length - 1);

@@ -330,7 +330,7 @@
   const redraw = () => drawPictures(state.now());
   new ResizeObserver(redraw).observe(at("matrix").parentElement);
   window.addEventListener("resize", redraw); // the height of the window counts, too
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", redraw);
+  document.addEventListener("schemechange", redraw);
 
   // what the tests read
   window.explorer = Object.freeze({
