@@ -388,3 +388,8 @@ def test_a_dtype_that_the_arrays_do_not_have_is_not_ignored() -> None:
     assert cqs.plan(x, x, x, dtype="float32") == cqs.plan(x, x, x)
     with pytest.raises(cqs.errors.DTypeError, match="`dtype` must be that of the inputs, 'float32', got 'float16'"):
         cqs.plan(x, x, x, dtype="float16")
+
+
+def test_a_block_of_a_few_bytes_is_refused():
+    with pytest.raises(OptionError, match="`block_bytes` must be a whole number of at least 1024, got 8"):
+        Grain(block_bytes=8)

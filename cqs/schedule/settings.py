@@ -16,6 +16,7 @@ __all__ = [
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
 DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
+_LEAST_BLOCK_BYTES = 1 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class Grain:
         read, used and freed, while the queries and their sums stay in memory. None means that a task reads its keys
         once and keeps them until it is done.
     block_bytes : int
-        Size of a kernel's block of scores, in bytes.
+        Size of a kernel's block of scores, in bytes; at least 1024.
     entries : int
         Number of batch entries that a task computes, unless `kv_heads` is None. They are neighbours along the longest
         batch dimension.
@@ -49,9 +50,9 @@ class Grain:
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
-            value = getattr(self, name)
+            value, least = getattr(self, name), _LEAST_BLOCK_BYTES if name == "block_bytes" else 1
             if value is not None or name in ("block_bytes", "entries"):
-                object.__setattr__(self, name, whole_number(name, value, 1, "let `Scheduler` choose it"))
+                object.__setattr__(self, name, whole_number(name, value, least, "let `Scheduler` choose it"))
 
     @property
     def is_streamed(self) -> bool:
