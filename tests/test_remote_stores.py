@@ -15,7 +15,7 @@ from budgets import MIB, least_named, tracing
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.errors import BudgetError
+from cqs.errors import BudgetError, SourceError
 from cqs.masks import SlidingWindow
 
 X = np.random.default_rng(0).standard_normal((4, 3000, 64), dtype=np.float32)
@@ -108,3 +108,10 @@ def test_requests_take_no_threads_away(tmp_path: Path) -> None:
     for mib in (12, 16, 24, 32):
         plans = [cqs.plan(X, k, X, memory=mib * MIB, engine=LocalEngine(16), workers=3) for k in (tmp_path / "x", x)]
         assert plans[1].setting.n_cpus >= plans[0].setting.n_cpus
+
+
+def test_an_array_that_was_moved_is_not_read_as_zeros(tmp_path: Path) -> None:
+    x = distant(tmp_path / "x")
+    (tmp_path / "x").rename(tmp_path / "y")
+    with pytest.raises(SourceError, match=r"`v` cannot be read: .* has no array .* whether it was moved"):
+        cqs.attention(X, X, x)

@@ -329,3 +329,22 @@ def test_functions_may_read_the_group_of_a_loop(tmp_path: Path) -> None:
         factor = file.create_dataset("factor", data=np.float32(2))
         for _ in file.values():
             cqs.attention(x, x, x, score_mod=scaled, engine=LocalEngine(3))
+
+
+def test_another_process_follows_a_soft_link_to_another_file(tmp_path: Path) -> None:
+    x = np.ones((1, 5, 4), np.float32)
+    with h5py.File(tmp_path / "layers.h5", "w") as file:
+        file["first/k"], file["last/k"] = x, 2 * x
+    with h5py.File(tmp_path / "index.h5", "w") as file:
+        file["outside"], file["first"] = h5py.ExternalLink("layers.h5", "/last"), h5py.SoftLink("/outside")
+    with h5py.File(tmp_path / "index.h5") as file:
+        sent = pickle.dumps(SliceInput.of(file["first"]["k"], "k"))
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 5), 2 * x)
+
+
+def test_another_process_converts_as_astype_does(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["k"] = np.ones((1, 5, 4), np.float16)
+    with h5py.File(tmp_path / "x.h5") as file:
+        sent = pickle.dumps(SliceInput.of(file["k"].astype("float64"), "k"))
+    np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 5), np.ones((1, 5, 4)), strict=True)

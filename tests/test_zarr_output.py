@@ -18,6 +18,7 @@ import cqs
 from cqs.backend.threads import delayed_interrupts
 from cqs.errors import OptionError, OutputError, SourceError
 from cqs.sources import ZarrFileOutput
+from cqs.sources.zarrs import layout_of
 
 X = np.random.default_rng(0).standard_normal((2, 60, 4), dtype=np.float32)
 
@@ -173,3 +174,22 @@ def test_an_input_is_not_read_by_the_metadata_of_an_array_that_it_has_replaced(t
     stored(tmp_path / "x", overwrite=True, chunk_key_encoding={"name": "default", "separator": "."})
     with pytest.raises(SourceError, match="`k` was resized or replaced since it was opened"):
         cqs.attention(X, old, X)
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no such permissions")
+@pytest.mark.parametrize(("name", "mode"), [("out.npy", 0o600), ("out.zarr", 0o700)])
+def test_an_output_keeps_the_permissions_of_the_one_that_it_replaces(tmp_path: Path, name: str, mode: int) -> None:
+    x, out = np.ones((1, 9, 4), np.float32), tmp_path / name
+    cqs.attention(x, x, x, out=out)
+    out.chmod(mode)
+    cqs.attention(x, x, x, out=out)
+    assert out.stat().st_mode & 0o777 == mode
+
+
+def test_the_tables_of_a_high_level_of_zstandard_count() -> None:
+    arrays = (
+        zarr.create_array({}, shape=(1, 4096, 64), chunks=(1, 4096, 64), dtype="float32", compressors=codec)
+        for codec in (zarr.codecs.ZstdCodec(), zarr.codecs.ZstdCodec(level=19))
+    )
+    usual, high = (layout_of(x, "out").write_bytes for x in arrays)
+    assert high - usual == 16 << 20

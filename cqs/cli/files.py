@@ -17,7 +17,7 @@ import numpy.typing as npt
 from cqs.backend.arrays import dtype_of
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
-from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, settle, unfinished_of
+from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
 from cqs.sources.overlap import is_in
 from cqs.units import shortened
 
@@ -149,6 +149,7 @@ def refuse_missing(paths: Sequence[str], output: str | None = None) -> None:
 
 
 def _refuse_missing(name: str, path: str) -> None:
+    refuse_url(name, path, "download it, or give an array of `zarr.open_array` to `cqs.attention` in Python")
     if not os.path.lexists(path):
         remedy = "check its name" if os.path.isabs(path) else f"there is none of that name in {os.getcwd()}"
         raise OptionError.of(name, "be a file that exists", path, remedy)

@@ -135,7 +135,9 @@ def output_path(name: str, path: str | os.PathLike[str], suffixes: Sequence[str]
     refuse_url(name, path, "write a file here, or open a Zarr array there and give it as `out`")
     target, text = Path(os.path.realpath(path)), os.fspath(path)
     if target.suffix not in suffixes:
-        raise OptionError.of(name, f"end in {' or '.join(suffixes)}", text, f"write {text}{suffixes[0]}, say")
+        got = f"{text}, a link to {target}" if os.path.islink(path) else text
+        remedy = f"write {target if os.path.islink(path) else text}{suffixes[0]}, say"
+        raise OptionError.of(name, f"end in {' or '.join(suffixes)}", got, remedy)
     if not target.parent.is_dir():
         raise OptionError.of(name, "be in a directory that exists", text, f"make {target.parent} first")
     if not os.access(target.parent, os.W_OK | os.X_OK):
@@ -186,6 +188,8 @@ def hold(target: Path, is_directory: bool = False) -> int:
     if descriptor is None:
         remedy = "wait for it, or choose another `out`"
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
+    with suppress(OSError):  # what replaces a private file is private; not every file system has permissions
+        os.chmod(unfinished_of(target), stat.S_IMODE(target.stat().st_mode) | (0o700 if is_directory else 0o600))
     return descriptor
 
 

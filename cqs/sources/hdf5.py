@@ -8,7 +8,16 @@ from typing import Any
 from cqs.errors import OptionError
 from cqs.sources.files import Stamp
 
-__all__ = ["dataset_of", "file_of", "holds_hdf5_lock", "is_of_h5py", "refuse_other_threads", "reopened", "stamp_of"]
+__all__ = [
+    "dataset_of",
+    "file_of",
+    "holds_hdf5_lock",
+    "is_of_h5py",
+    "name_in_file",
+    "refuse_other_threads",
+    "reopened",
+    "stamp_of",
+]
 
 _MOST_OPEN = 8
 _still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
@@ -19,6 +28,12 @@ def file_of(array: Any) -> tuple[str, str] | None:
     """Return the path of an h5py dataset's file, and the dataset's name in it. None for other arrays."""
     path, name = getattr(getattr(array, "file", None), "filename", None), getattr(array, "name", None)
     return (path, name) if isinstance(path, str) and isinstance(name, str) else None
+
+
+def name_in_file(dataset: Any) -> str:
+    """Return a name that a dataset has in its own file. After a soft link to another file, `name` is the link's."""
+    file = dataset.file
+    return str((dataset if file.get(dataset.name) == dataset else file[dataset.ref]).name)
 
 
 def dataset_of(array: Any) -> Any:

@@ -12,8 +12,8 @@ from numpy.lib.array_utils import byte_bounds
 from cqs.backend.arrays import may_overlap, viewed_by
 from cqs.errors import OptionError
 from cqs.sources.arrays import ArrayInput
-from cqs.sources.dask_graphs import sources_of
 from cqs.sources.hdf5 import dataset_of, file_of
+from cqs.sources.lazy_arrays import sources_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.source import Input
 from cqs.sources.zarr_stores import directory_behind, is_zarr

@@ -14,12 +14,13 @@ from array_api_compat import is_dask_array
 from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
-from cqs.sources.dask_graphs import sources_of
 from cqs.sources.files import Stamp, changed_error
-from cqs.sources.hdf5 import dataset_of, file_of, is_of_h5py, reopened, stamp_of
+from cqs.sources.hdf5 import dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
+from cqs.sources.lazy_arrays import SentStores, sources_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
+from cqs.sources.zarr_stores import is_zarr, refuse_incomplete
 from cqs.types import HeadIndex
 
 __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
@@ -81,6 +82,7 @@ class SliceInput(OnDisk):
     array: Any
     name: str
     _stamp: Stamp | None = None
+    _sent: SentStores | None = None
 
     is_staged: bool = field(default=True, init=False)
 
@@ -94,7 +96,7 @@ class SliceInput(OnDisk):
             If the array is marked as an incomplete output.
         """
         for source in (dataset_of(array), *sources_of(array)):
-            refuse_unfinished(source, name)
+            (refuse_incomplete if is_zarr(source) else refuse_unfinished)(source, name)
         return cls(array, name, stamp_of(dataset_of(array)))
 
     @property
@@ -133,6 +135,8 @@ class SliceInput(OnDisk):
             If the library fails or returns something else than the requested numbers, or if the file has changed.
         """
         index = (slice(None),) * (len(self.shape) - 2) if lead is None else lead
+        if self._sent is not None:
+            self._sent.check(self.name)
         try:
             block = self._sliced(index, start, stop)
             rows = np.asarray(block)
@@ -173,12 +177,12 @@ class SliceInput(OnDisk):
             raise SourceError(f"`{self.name}` returned a slice {got}; convert it, as in `np.asarray(x)`")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        place = file_of(self.array)
-        if place is None or not is_of_h5py(self.array):
-            return type(self), (self.array, self.name)
-        (path, dataset), file = place, self.array.file
+        dataset = dataset_of(self.array)
+        if file_of(dataset) is None or not is_of_h5py(self.array) or dataset.dtype.names:
+            return type(self), (self.array, self.name, None, self._sent or SentStores.of(self.array, self.name))
+        file = dataset.file
         described = self.name, self._stamp, tuple(self.shape), self.dtype, file.mode != "r", file.driver
-        return _Elsewhere, (os.path.abspath(path), dataset, *described)
+        return _Elsewhere, (os.path.abspath(file.filename), name_in_file(dataset), *described)
 
 
 @dataclass(frozen=True)
@@ -213,7 +217,7 @@ class _Elsewhere:
             raise _unreadable(self.name, str(error)) from error
         if self.stamp is not None and current[:2] != self.stamp[:2]:  # another machine may have a copy
             raise _changed(self.name, self.path, self.stamp.difference(current))
-        return SliceInput(array, self.name, current)
+        return SliceInput(array if array.dtype == self.dtype else array.astype(self.dtype), self.name, current)
 
 
 def _first_if_viewed(array: Any, read: Callable[[tuple[slice, ...]], npt.NDArray[Any]]) -> npt.NDArray[Any] | None:

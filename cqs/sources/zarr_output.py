@@ -92,7 +92,8 @@ class ZarrOutput(OnDisk):
     @property
     def where(self) -> str:
         """Name of the output in error messages."""
-        return str(directory_of(self.array) or self.array.store_path)
+        directory = directory_of(self.array)
+        return str(self.array.store_path if directory is None else directory.absolute())
 
     @property
     def chunk(self) -> tuple[int, ...]:
@@ -301,7 +302,7 @@ class ZarrFileOutput(ZarrOutput):
 
 
 def _failed(name: str, error: Exception) -> OutputError:
-    if not os.path.isabs(name):  # a store elsewhere, which may work the next time
+    if not (os.path.isabs(name) or isinstance(error, ValueError)):  # a store elsewhere may work the next time
         reason = f"{str(error) or type(error).__name__}; run again"
     else:
         reason = reason_of(error) if isinstance(error, OSError) else f"{str(error) or type(error).__name__}; check it"

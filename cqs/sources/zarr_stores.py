@@ -5,6 +5,7 @@ Zarr reads a missing chunk as the fill value. So a process that does not see a s
 
 import json
 import os
+import platform
 import sys
 from copy import deepcopy
 from importlib import import_module
@@ -13,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from cqs.errors import BackendError, SourceError
+from cqs.sources.marks import refuse_unfinished
 
 __all__ = [
     "directory_behind",
@@ -21,8 +23,10 @@ __all__ = [
     "is_remote",
     "is_zarr",
     "is_zarr_path",
-    "open_again",
     "read_again",
+    "reason_in",
+    "refuse_absent",
+    "refuse_incomplete",
     "to_send",
 ]
 
@@ -84,7 +88,7 @@ def is_remote(array: Any) -> bool:
     return not is_here and directory_of(array) is None
 
 
-def open_again(array: Any) -> Any:
+def _open_again(array: Any) -> Any:
     """Open an array by the metadata that its store has now. Raise a `FileNotFoundError` if it has none."""
     return import_zarr().open_array(array.store_path, mode="r", zarr_format=array.metadata.zarr_format)
 
@@ -99,15 +103,54 @@ def read_again(array: Any, name: str) -> Any:
         Also if the request fails, since checks that rest on the answer must not pass for lack of one.
     """
     try:
-        current = open_again(array)
+        current = _open_again(array)
     except (FileNotFoundError, NotImplementedError, ValueError):  # no metadata of its own, or no way to open it to read
         return array
     except Exception as error:  # stores raise errors of any type
-        raise SourceError(f"`{name}` cannot be read: {str(error) or type(error).__name__}; run again") from error
+        raise SourceError(f"`{name}` cannot be read: {reason_in(error)}; run again") from error
     if _description(current) != _description(array):
         remedy = "open it again, without consolidated metadata"
         raise SourceError(f"`{name}` was resized or replaced since it was opened; {remedy}")
     return current
+
+
+def refuse_incomplete(array: Any, name: str) -> bool:
+    """Check an input by what its store has now, and return whether that includes its metadata.
+
+    Raises
+    ------
+    SourceError
+        If it is marked as an incomplete output, or has neither metadata nor a first chunk. Also see `read_again`.
+    """
+    current = read_again(array, name)
+    refuse_unfinished(current, name)
+    if current is array and _lacks_first_chunk(array):  # some stores have chunks, and only consolidated metadata
+        refuse_absent(array, name, "check whether it was moved")
+    return current is not array
+
+
+def _lacks_first_chunk(array: Any) -> bool:
+    first = array.store_path / array.metadata.encode_chunk_key((0,) * array.ndim)
+    try:
+        return array.size > 0 and not import_module("zarr.core.sync").sync(first.exists())
+    except Exception:  # of any type, from a store that cannot tell
+        return False
+
+
+def refuse_absent(array: Any, name: str, remedy: str = "store it where all workers can read it") -> None:
+    """Raise a `SourceError` if this process does not find the metadata of an array."""
+    try:
+        _open_again(array)
+    except FileNotFoundError:
+        reason = f"{array.store_path} has no array that {platform.node()} can open"
+        raise SourceError(f"`{name}` cannot be read: {reason}; {remedy}") from None
+    except Exception as error:  # stores raise errors of any type
+        raise SourceError(f"`{name}` cannot be read: {reason_in(error)}; run again") from error
+
+
+def reason_in(error: Exception) -> str:
+    """Return the first line of an error of a store or a codec."""
+    return str(error).partition("\n")[0] or type(error).__name__
 
 
 def _description(array: Any) -> dict[str, Any]:

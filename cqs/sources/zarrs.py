@@ -19,10 +19,9 @@ import numpy.typing as npt
 
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error
-from cqs.sources.marks import refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
-from cqs.sources.zarr_stores import directory_of, import_zarr, open_again, read_again, to_send
+from cqs.sources.zarr_stores import directory_of, import_zarr, reason_in, refuse_absent, refuse_incomplete, to_send
 from cqs.types import HeadIndex
 
 __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of"]
@@ -36,6 +35,7 @@ _INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is
 # tests check them. A chunk exists as stored, decoded, copied for modification, and encoded again. Codecs such as gzip
 # double their buffers. Zarr's threads release a chunk only after the next one has been started.
 _LEAN_CODECS = ("ZstdCodec", "BloscCodec", "Crc32cCodec", "TransposeCodec", "Zstd", "Blosc")
+_ZSTD_DEFAULT = 3  # level, whose tables take less than 1 MiB
 PLAIN_WRITE = 5
 _PLAIN, _ONE_CODEC, _CODECS, _WASTEFUL = (3, PLAIN_WRITE), (4, 6), (5, 7), (9, 11)
 
@@ -88,13 +88,14 @@ def layout_of(array: Any, name: str, requests: int = 1) -> Layout:
     innermost = _innermost(array.metadata, chunks)
     objects = A_CHUNK + A_FILE * (shards is not None)
     objects += _INNER_BYTES * (prod(unit) // max(prod(innermost), 1)) * (unit != innermost)
+    tables = _table_bytes(array, prod(unit) * itemsize)
     return Layout(
         files,
         unit,
         n_read,
         n_written,
         n_read * (reads * prod(unit) * itemsize + objects) + min(n_read, requests) * _INDEX_BYTES * n_inner,
-        n_written * (writes * prod(files) * itemsize + A_CHUNK * n_inner + A_FILE),
+        n_written * (writes * prod(files) * itemsize + A_CHUNK * n_inner + A_FILE + tables),
     )
 
 
@@ -116,6 +117,13 @@ def _multiples(array: Any) -> tuple[int, int]:
     if array.shards is not None or len(codecs) > 1:
         return _CODECS
     return _ONE_CODEC if codecs else _PLAIN
+
+
+def _table_bytes(array: Any, chunk_bytes: int) -> int:
+    """Bound the tables in which Zstandard searches for matches, above its default level. It sizes them by its input."""
+    codecs = [x for x in array.compressors if type(x).__name__ in ("ZstdCodec", "Zstd")]
+    level: int = max((getattr(x, "codec_config", vars(x)).get("level", 0) for x in codecs), default=0)
+    return min(16 << (chunk_bytes - 1).bit_length(), 1 << 20 + level // 2) if level > _ZSTD_DEFAULT else 0
 
 
 @dataclass(slots=True, eq=False)
@@ -152,11 +160,10 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If the array is marked as an incomplete output, or its chunks differ in shape; also see `read_again`.
+            If its chunks differ in shape; also see `refuse_incomplete`.
         """
-        current = read_again(array, name)
-        refuse_unfinished(current, name)
-        return cls(array, name, layout_of(array, name), _has_metadata=current is not array)
+        has_metadata = refuse_incomplete(array, name)
+        return cls(array, name, layout_of(array, name), _has_metadata=has_metadata)
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> Self:
@@ -180,7 +187,7 @@ class ZarrInput(OnDisk):
         try:
             node = zarr.open(Path(os.path.abspath(text)), mode="r")  # may be sent to another process
         except Exception as error:  # damaged JSON, unknown codecs, denied access
-            raise SourceError(f"{text} is not a complete Zarr array ({_reason(error)}); write it again") from None
+            raise SourceError(f"{text} is not a complete Zarr array ({reason_in(error)}); write it again") from None
         if not isinstance(node, zarr.Array):
             members = ", ".join(sorted(node.array_keys())) or "none"
             raise SourceError(f"{text} is a Zarr group, with the arrays {members}; give one, as in {text}/q")
@@ -224,7 +231,9 @@ class ZarrInput(OnDisk):
             except Exception as error:  # codecs and stores raise errors of any type
                 region = ", ".join(f"{axis.start}:{axis.stop}" for axis in in_array)
                 remedy = "run again" if directory_of(self.array) is None else "write it again"
-                raise SourceError(f"`{self.name}` cannot be read at [{region}]: {_reason(error)}; {remedy}") from error
+                raise SourceError(
+                    f"`{self.name}` cannot be read at [{region}]: {reason_in(error)}; {remedy}"
+                ) from error
             self._check_files(in_array)
         return rows.reshape(shape_read(bounds, lead))
 
@@ -255,17 +264,9 @@ class ZarrInput(OnDisk):
         return type(self), (array, self.name, self.layout, before, self._has_metadata, is_unchecked)
 
     def _check_store(self) -> None:
-        if not self._is_unchecked:
-            return
-        try:
-            open_again(self.array)
-        except FileNotFoundError:
-            reason = f"{self.array.store_path} has no array that {platform.node()} can open"
-            remedy = "store it where all workers can read it"
-            raise SourceError(f"`{self.name}` cannot be read: {reason}; {remedy}") from None
-        except Exception as error:  # stores raise errors of any type
-            raise SourceError(f"`{self.name}` cannot be read: {_reason(error)}; run again") from error
-        self._is_unchecked = False
+        if self._is_unchecked:
+            refuse_absent(self.array, self.name)
+            self._is_unchecked = False
 
     def _since(self) -> None:
         directory = directory_of(self.array)
@@ -302,10 +303,6 @@ class _Before(NamedTuple):
 
     newest_ns: int
     directory: Stamp | None
-
-
-def _reason(error: Exception) -> str:
-    return str(error).partition("\n")[0] or type(error).__name__
 
 
 def _is_replaced(then: Stamp, now: Stamp) -> bool:

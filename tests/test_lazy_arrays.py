@@ -1,0 +1,76 @@
+"""Zarr arrays inside arrays of Dask and xarray get the checks that they get by themselves."""
+
+import pickle
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import dask.array as da
+import numpy as np
+import pytest
+import xarray as xr
+import zarr
+
+import cqs
+from cqs.errors import OptionError, SourceError
+from cqs.sources import SliceInput
+
+pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata")
+
+X = np.random.default_rng(0).standard_normal((2, 50, 8)).astype(np.float32)
+WAYS: dict[str, Callable[[Any], Any]] = {
+    "Dask": lambda path: da.from_zarr(zarr.open_group(path, mode="r")["x"]),
+    "xarray": lambda path: xr.open_zarr(path, chunks=None).x,
+    "Dask in xarray": lambda path: xr.open_zarr(path).x,
+    "xarray in Dask": lambda path: xr.open_zarr(path).x.data * 1,
+}
+
+
+@pytest.fixture(params=WAYS)
+def opened(request: pytest.FixtureRequest) -> Callable[[Any], Any]:
+    return WAYS[request.param]
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Path:
+    xr.Dataset({"x": (("head", "token", "width"), X)}).to_zarr(tmp_path / "group.zarr", consolidated=True)
+    return tmp_path / "group.zarr"
+
+
+def sent(array: Any) -> Any:
+    return pickle.loads(pickle.dumps(SliceInput.of(array, "k")))
+
+
+def test_they_are_read_here_and_elsewhere(opened: Any, group: Path) -> None:
+    np.testing.assert_array_equal(cqs.attention(X, opened(group), X, workers=7), cqs.attention(X, X, X, workers=7))
+    np.testing.assert_array_equal(sent(opened(group)).read(None, 3, 9), X[:, 3:9])
+
+
+def test_an_output_that_is_read_is_refused(opened: Any, group: Path) -> None:
+    with pytest.raises(OptionError, match="`out` must not be an input: `v`"):
+        cqs.attention(X, X, opened(group), out=zarr.open_array(group / "x"))
+    np.testing.assert_array_equal(zarr.open_array(group / "x"), X)
+
+
+def test_an_unfinished_output_is_refused_whatever_the_consolidated_metadata_says(opened: Any, group: Path) -> None:
+    zarr.open_array(group / "x").attrs["cqs"] = {"complete": False}
+    with pytest.raises(SourceError, match="`k` must be complete"):
+        cqs.attention(X, opened(group), X)
+
+
+def test_an_array_that_was_moved_is_not_read_as_its_fill_value(opened: Any, group: Path) -> None:
+    here, elsewhere = opened(group), sent(opened(group))
+    (group / "x").rename(group / "y")
+    with pytest.raises(SourceError, match=r"`k` cannot be read: .* has no array .* whether it was moved"):
+        cqs.attention(X, here, X)
+    with pytest.raises(SourceError, match=r"`k` cannot be read: .* has no array .* where all workers can read it"):
+        elsewhere.read(None, 0, 5)
+
+
+def test_a_relative_path_is_refused_in_another_folder(group: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(group.parent)
+    elsewhere = sent(WAYS["Dask"](group.name))
+    np.testing.assert_array_equal(elsewhere.read(None, 0, 5), X[:, :5])
+    monkeypatch.chdir(group)
+    with pytest.raises(SourceError, match="`k` must have been opened by an absolute path"):
+        elsewhere.read(None, 0, 5)
