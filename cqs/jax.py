@@ -260,7 +260,8 @@ def _new_differentiable(
         if _samples(options["mask"], problem) != samples:
             rule, got = "not change after it is traced", "a function that now has other results"
             raise OptionError.of("mask", rule, got, "keep a variable that it uses as a default value, `width=width`")
-        if problem.dtype == "float64" and operands[0].dtype != np.float64:
+        first = next(x for x in operands if isinstance(x, jax.Array | np.ndarray))  # q, or the gradient of the output
+        if problem.dtype == "float64" and first.dtype != np.float64:
             got, remedy = "float32 in JAX's callback", 'call `jax.config.update("jax_enable_x64", True)`'
             raise DTypeError.of("q", "stay float64, which `jax.enable_x64` allows in one thread only", got, remedy)
         return function(options, n_axes, *operands)

@@ -48,3 +48,15 @@ def test_float64_that_a_callback_gets_as_float32_is_explained(monkeypatch: pytes
     monkeypatch.setattr(jax, "pure_callback", on_another_thread)
     with jax.enable_x64(True), pytest.raises(cqs.errors.DTypeError, match=r"jax\.config\.update"):
         attend(X[:, :5].astype(np.float64))
+
+
+def test_gradients_of_float64() -> None:
+    x = X.astype(np.float64)
+    out, lse = cqs.attention(x, x, x, return_lse=True)
+    was_enabled = jax.config.jax_enable_x64
+    jax.config.update("jax_enable_x64", True)
+    try:
+        found = np.asarray(jax.grad(lambda x: attend(x).sum())(jax.numpy.asarray(x)))
+    finally:
+        jax.config.update("jax_enable_x64", was_enabled)
+    np.testing.assert_allclose(found, sum(cqs.attention_backward(np.ones_like(x), x, x, x, out, lse)), atol=1e-13)
