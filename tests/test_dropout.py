@@ -30,7 +30,7 @@ def by_definition(
     if sinks is not None:
         scores = torch.cat([scores, sinks[:, None, None].expand(*scores.shape[:-1], 1)], -1)
     weights = torch.softmax(scores, -1)[..., :T].nan_to_num()
-    bound = Random(1 - p, seed).bind((2,), H, T, T)
+    bound = Random(1 - p, seed + 2**64).bind((2,), H, T, T)
     kept = np.stack([bound.at(index).block(range(T), range(T)) for index in np.ndindex(2, H)])
     return weights * torch.from_numpy(kept).reshape(2, H, T, T) / (1 - p) @ v
 
@@ -201,7 +201,7 @@ def test_rows_that_a_large_bias_hides_have_equal_weights(options: dict[str, Any]
     (q, k), v, n_sinks = 20 * torch.randn(2, 1, 12, 8), torch.randn(1, 12, 8), "sink_logits" in options
     given = options | ({"sink_logits": torch.tensor([-1e9])} if n_sinks else {})
     found = attention(q, k, v, bias=torch.full((12, 12), -1e9), dropout_p=0.5, seed=1, **given)
-    seen = Random(0.5, 1).bind((), 1, 12, 12).at((0,)).block(range(12), range(12))
+    seen = Random(0.5, 1 + 2**64).bind((), 1, 12, 12).at((0,)).block(range(12), range(12))
     torch.testing.assert_close(found, torch.from_numpy(seen) / 0.5 / (12 + n_sinks) @ v)
 
 
@@ -212,3 +212,9 @@ def test_the_gradient_of_a_bias_of_16_bits_is_rounded_once() -> None:
     for inputs, given in (((q, k, v), bias), ((q.float(), k.float(), v.float()), wide)):
         attention(*inputs, bias=given, dropout_p=0.3, seed=1).sum().backward()
     assert torch.equal(bias.grad, wide.grad.bfloat16())
+
+
+def test_dropout_is_independent_of_a_random_mask_with_the_same_seed() -> None:
+    zeros, weights_as_output = torch.zeros(4, 256, 1), torch.eye(256).expand(4, 256, 256)
+    seen, kept = (attention(zeros, zeros, weights_as_output, mask=Random(0.5), dropout_p=p, seed=0) for p in (0, 0.3))
+    assert kept.count_nonzero() / seen.count_nonzero() == pytest.approx(0.7, abs=0.01)

@@ -13,6 +13,8 @@ from cqs.types import Array
 
 __all__ = ["with_dropout"]
 
+_SALT = 2**64  # so that dropout is independent of a `Random` mask with the same seed
+
 
 def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[Array, Array]:
     """Return what `attend` does, if each weight is dropped with this probability. Without a seed, one is drawn.
@@ -27,8 +29,8 @@ def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[
     if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
         x = x._replace(seed=torch.randint(2**62, (), device="cpu"))
     ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # results that are all 0 would be computed again, with more care
-    to_kept = replace(options, dropout=lambda seed: Random(kept, seed)), x._replace(sink_logits=None)
-    to_dropped = replace(options, dropout=lambda seed: ~Random(kept, seed)), x._replace(v=ones)
+    to_kept = replace(options, dropout=lambda seed: Random(kept, seed + _SALT)), x._replace(sink_logits=None)
+    to_dropped = replace(options, dropout=lambda seed: ~Random(kept, seed + _SALT)), x._replace(v=ones)
     out, of_kept = attend(*to_kept)
     _, of_dropped = attend(*to_dropped)
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
