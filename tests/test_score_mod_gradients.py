@@ -157,3 +157,11 @@ def test_functions_are_not_called_for_empty_sequences() -> None:
     q = q[:, :0].requires_grad_()
     out = attention(q, k, v, score_mod=lambda s, b, h, i, j: s * torch.exp2(-((h + 1) * 2.0)))
     assert torch.autograd.grad(out.sum(), q)[0].shape == q.shape
+
+
+def test_a_limit_of_large_scores_that_changes_between_the_passes_is_noticed() -> None:
+    x, limit = torch.randn(2, 40, 8, requires_grad=True), 30.0
+    out = attention(x, x, x, score_mod=lambda score, b, h, q_idx, k_idx: score.clamp(max=limit))
+    limit = 50.0
+    with pytest.raises(OptionError, match="`score_mod` must not change before gradients are computed"):
+        out.sum().backward()

@@ -237,3 +237,17 @@ def test_dictionaries_and_sets_are_no_sequences_of_numbers(numbers: Any) -> None
         ALiBi(numbers)
     with pytest.raises(OptionError, match="`lengths` must be a sequence"):
         cqs.masks.Documents(numbers)
+
+
+@pytest.mark.parametrize("kernel", ["numpy", "blockwise", "reference"])
+def test_a_score_mod_may_return_tensors_for_arrays(kernel: str) -> None:
+    torch = pytest.importorskip("torch")
+    x = np.random.default_rng(0).standard_normal((2, 30, 8))
+    out = cqs.attention(x, x, x, kernel=kernel, score_mod=lambda score, *_: torch.tanh(torch.as_tensor(score)))
+    np.testing.assert_allclose(out, cqs.attention(x, x, x, softcap=1.0), atol=1e-14)
+
+
+def test_a_predicate_is_refused_as_score_mod() -> None:
+    x = np.ones((2, 30, 8))
+    with pytest.raises(OptionError, match=r"`score_mod` must return scores, got booleans; .*`mask=Predicate"):
+        cqs.attention(x, x, x, score_mod=lambda score, b, h, q_idx, k_idx: q_idx >= k_idx)

@@ -59,8 +59,9 @@ def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]
 def _refuse_forward_mode() -> None:
     """Raise an error where PyTorch would give an operator the tangent 0. It cannot tell if its arguments have any."""
     if getattr(torch.autograd.forward_ad, "_current_level", -1) >= 0:
-        rule, got = "be differentiated in reverse mode", "a compiled or exported call inside `jvp` or `dual_level`"
-        raise BackendError.of("q", rule, got, "use `torch.autograd.grad`, or call the model without compiling it")
+        rule, got = "be differentiated in reverse mode", "a call that is traced inside `jvp` or `dual_level`"
+        remedy = "use `torch.autograd.grad`, or call the model without compiling it, and without `linearize`"
+        raise BackendError.of("q", rule, got, remedy)
 
 
 @attention.register_fake

@@ -169,6 +169,6 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
     with plain_arithmetic():  # the same in both passes
         for head, queries, keys in some_pairs(problem.mask, heads, T, S):
             changes: Any = scores.at(head).score_mod
-            new = changes(*made_up(q, problem, queries, keys))
+            new = changes(*made_up(q, problem, queries, keys, n_decades=4))  # large ones show the limit of a clamp
             hasher.update(new.double().cpu().numpy().tobytes())
     return answers | {"score_mod": hasher.hexdigest()}

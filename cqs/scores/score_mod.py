@@ -16,7 +16,7 @@ from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
-from cqs.problem import AttentionProblem
+from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
 
 __all__ = [
@@ -85,8 +85,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     least = Calling.TENSORS if of_tensors or is_tensor(like) else Calling.ARRAYS
     calling = needed_calling("score_mod", score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
     try:
-        new = calling.answer(score_mod, arguments) if calling.gives_tensors else None
-        returns_tensors = is_tensor(of_head(called(calling), 0, 0, scores, *tokens))
+        new = calling.answer(score_mod, arguments)
+        of_head(called(calling), 0, 0, scores, *tokens)
     except Exception:  # raised again when it is used, unless it is written for another device
         return called(calling)
     if getattr(new, "requires_grad", False) and not isinstance(score_mod, Capturing):
@@ -94,6 +94,9 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     if is_tensor(new) and is_dual(new):
         raise OptionError.of("score_mod", *DUAL)
     function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
+    if dtype_name(new) == "bool":
+        raise OptionError.of("score_mod", "return scores", "booleans", "to hide pairs, give `mask=Predicate(function)`")
+    returns_tensors = is_tensor(like if calling.gives_tensors else new)
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
     heads = prod(problem.batch), problem.n_heads
@@ -104,10 +107,14 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
 
 
 def made_up(
-    like: Array, problem: AttentionProblem, q_idx: Any = _FIRST[0], k_idx: Any = _FIRST[1]
+    like: Array, problem: AttentionProblem, q_idx: Any = _FIRST[0], k_idx: Any = _FIRST[1], n_decades: int = 1
 ) -> tuple[Array, Array, Array]:
-    """Return some scores for pairs of queries `(t, 1)` and keys `(s,)`, and both, as arrays like `like`."""
-    xp, scores = namespace_of(q=like), np.cos(q_idx + 3.0 * k_idx).astype(problem.accumulator_dtype)
+    """Return some scores for pairs of queries `(t, 1)` and keys `(s,)`, and both, as arrays like `like`.
+
+    The magnitudes of the scores are up to 1, 10, 100 and so on, for `n_decades` such limits.
+    """
+    limits = 10.0 ** ((q_idx + k_idx) % n_decades)
+    xp, scores = namespace_of(q=like), (limits * np.cos(q_idx + 3.0 * k_idx)).astype(problem.accumulator_dtype)
     scores, q_idx, k_idx = (xp.asarray(x.copy(), device=like.device) for x in (scores, q_idx, k_idx))
     return scores, q_idx, k_idx
 
@@ -177,6 +184,8 @@ def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_
     with of_arrays("score_mod", "be a function of (score, b, h, q_idx, k_idx)"):
         new = score_mod(matrix, b, h, q_idx, k_idx)
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
+    if is_tensor(new) and isinstance(scores, np.ndarray):  # as do operators of tensors
+        new = on_host(as_tensor(new).detach().to(getattr(import_module("torch"), scores.dtype.name)))
     shape = tuple(getattr(new, "shape", ()))
     if shape != tuple(matrix.shape):
         rule, got = f"return scores of the shape it is given, {tuple(matrix.shape)}", shape or type(new)
