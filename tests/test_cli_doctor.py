@@ -111,3 +111,11 @@ def test_it_knows_that_no_folder_helps_in_an_archive(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(modules, "__file__", "app.pyz/cqs/kernels/numba/modules.py")
     monkeypatch.setattr(modules.missing, "__code__", modules.missing.__code__.replace(co_filename=modules.__file__))
     assert "unpack" in str(uncacheable())
+
+
+@pytest.mark.parametrize(("name", "value"), [("NUMBA_DISABLE_JIT", "1"), ("NUMBA_CPU_NAME", "generic")])
+def test_it_names_a_variable_that_slows_numba_down(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("numba")
+    monkeypatch.setenv(name, value)
+    monkeypatch.setattr("numba.njit", lambda **_: lambda function: function)  # which would read the variable again
+    assert any(name in line for line in advice(_facts()))

@@ -88,3 +88,15 @@ def test_a_file_that_was_cut_short_is_replaced(
     os.truncate(file, n_bytes)
     functions = [_cached_function(tmp_path, monkeypatch) for _ in range(2)]
     assert [(function(), len(function.stats.cache_hits)) for function in functions] == [(7, 0), (7, 1)]
+
+
+def test_an_index_of_another_user_is_passed_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def denied(_: object) -> None:
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr("numba.core.caching.IndexDataCacheFile._load_index", denied)
+    assert _cached_function(tmp_path, monkeypatch)() == 7
+    assert "(Permission denied)" in caplog.text
+    assert "NUMBA_CACHE_DIR" in caplog.text

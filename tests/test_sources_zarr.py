@@ -247,7 +247,7 @@ def test_without_zarr_the_message_says_what_to_install(tmp_path: Path) -> None:
 def test_an_old_zarr_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     stored(tmp_path / "x.zarr")
     monkeypatch.setattr(zarr, "__version__", "2.18.3")
-    with pytest.raises(BackendError, match=r"zarr 3 or later, got 2.18.3; `pip install"):
+    with pytest.raises(BackendError, match=r"zarr 3.1 or later, got 2.18.3; `pip install"):
         cqs.attention(X, tmp_path / "x.zarr", X)
 
 

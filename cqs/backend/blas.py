@@ -139,7 +139,10 @@ def _limits_one_thread(library: Any) -> bool:
         return is_on_openmp or "MKL_Set_Num_Threads_Local" in library.check_symbols
     n_threads = library.num_threads
     other = threading.Thread(target=library.set_num_threads, args=(n_threads + 1,))
-    other.start()
+    try:
+        other.start()
+    except RuntimeError:  # there are no other threads then
+        return True
     other.join()
     is_unchanged: bool = library.num_threads == n_threads
     if not is_unchanged:

@@ -66,7 +66,9 @@ class Facts:
     has_amx : bool
         Whether the CPU has AMX; False if llvmlite is not installed.
     numba_remedy : str or None
-        What to do if Numba is installed, and cannot be imported or cannot store compiled code.
+        What to do if Numba is installed, and is switched off, cannot be imported or cannot store compiled code.
+    numba_cpu_name : str or None
+        Value of the environment variable NUMBA_CPU_NAME.
     """
 
     cqs: str
@@ -82,6 +84,7 @@ class Facts:
     gpu: GpuFacts | None = None
     has_amx: bool = False
     numba_remedy: str | None = None
+    numba_cpu_name: str | None = None
 
 
 def add_parser(parsers: Parsers) -> None:
@@ -116,6 +119,8 @@ def advice(facts: Facts) -> list[str]:
         remedies.append(f"Numba is not installed: {remedy} makes attention up to three times as fast.")
     if facts.numba_remedy is not None:
         remedies.append(f"Numba cannot be used, so a slower kernel computes: {facts.numba_remedy}.")
+    if facts.numba_cpu_name == "generic":
+        remedies.append("NUMBA_CPU_NAME=generic keeps the compiled kernel from using this CPU's vectors: unset it.")
     if facts.packages.get("torch") is not None and facts.packages.get("ml_dtypes", "") is None:
         remedy = _OPTIONAL["ml_dtypes"][2]
         remedies.append(f"ml_dtypes is not installed: {remedy} has torch's bfloat16 computed by the kernels for NumPy.")
@@ -182,6 +187,7 @@ def _facts() -> Facts:
         gpu=gpu_facts(),
         has_amx=_has_amx(),
         numba_remedy=uncacheable(),
+        numba_cpu_name=os.environ.get("NUMBA_CPU_NAME"),
     )
 
 

@@ -98,7 +98,7 @@ def command(args: Arguments) -> int:
             if trace is not None:
                 trace(event)
 
-        load_kernel(plan, args.quiet)
+        plan = load_kernel(plan, args.quiet)
         with run_bar(is_quiet=args.quiet) as bar:
             started = perf_counter()
             if args.tasks is None:

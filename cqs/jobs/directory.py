@@ -22,7 +22,7 @@ from cqs.worker import TaskResult
 __all__ = ["MANIFEST", "JobDirectory"]
 
 MANIFEST, _RESULTS, _NAME = "job.json", "results", re.compile(r"[0-9]{6,}\.npz")
-_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
+_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EINVAL)
 _PATIENCE = 5.0  # seconds to wait for another run to write its manifest
 
 

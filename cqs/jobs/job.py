@@ -97,7 +97,7 @@ class Job:
         lacking = unusable() if begun == "numba" else None
         if lacking is not None:
             remedy = f"{uncacheable() or 'install it'}, or start another job with `kernel` 'numpy'"
-            raise OptionError.of("kernel", "be 'numba', as when the job was started", lacking, remedy)
+            raise OptionError.of("kernel", "be 'numba', as when the job was started", f"none ({lacking})", remedy)
         return str(_same("kernel", None if name == "auto" else name, begun))
 
     def plan(self, scheduler: Scheduler, problem: AttentionProblem) -> Plan:

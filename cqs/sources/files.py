@@ -104,6 +104,8 @@ def is_full(error: OSError) -> bool:
 
 def reason_of(error: OSError) -> str:
     """Return a message that says why a file could not be written, and what to do."""
+    if error.errno == errno.EFBIG:
+        return "it is larger than its file system or `ulimit -f` allows; choose another `out`"
     if is_full(error):
         return f"the disk is full ({error.strerror}); free some space or choose another `out`"
     if error.errno == errno.ESPIPE:  # as in some mounts of object stores

@@ -6,6 +6,7 @@ Zarr reads a missing chunk as the fill value. So a process that does not see a s
 import json
 import os
 import platform
+import re
 import sys
 from copy import deepcopy
 from importlib import import_module
@@ -37,15 +38,15 @@ def import_zarr() -> ModuleType:
     Raises
     ------
     BackendError
-        If Zarr is missing or older than version 3.
+        If Zarr is missing or older than version 3.1.
     """
     try:
         import zarr
     except ImportError:
         raise BackendError('Zarr arrays need the package zarr; `pip install "cqs-attention[zarr]"`') from None
-    if int(zarr.__version__.partition(".")[0]) < 3:
+    if [int(n) for n in re.findall(r"\d+", zarr.__version__)[:2]] < [3, 1]:
         raise BackendError(
-            f'Zarr arrays need zarr 3 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
+            f'Zarr arrays need zarr 3.1 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
         )
     return zarr
 

@@ -69,6 +69,8 @@ class QuickCache(FunctionCache):
         except (EOFError, UnpicklingError):  # a file was cut short, as by a crash of the machine
             self.flush()
             return None
+        except PermissionError:  # another user's file, in a shared folder; saving will say what to do
+            return None
         finally:
             vars(target_context).pop("refresh", None)  # loading may import a module that loads a function itself
 
@@ -92,7 +94,7 @@ def _remove_other_versions(folder):
 
 @cache  # once, not for each function
 def _warn(folder, reason):
-    remedy = "set NUMBA_CACHE_DIR to a folder with 20 MB of room"
+    remedy = "set NUMBA_CACHE_DIR to a folder of your own with 20 MB of room"
     logging.getLogger("cqs").warning(
         "Compiled code cannot be stored in %s (%s), so each process compiles it again: %s.", folder, reason, remedy
     )

@@ -36,9 +36,9 @@ def missing() -> str | None:
 
 
 def uncacheable() -> str | None:
-    """Return the remedy if Numba cannot be imported or finds no folder for compiled code, without compiling any."""
+    """Return the remedy if Numba is switched off, cannot be imported or finds no folder for code. Compiles none."""
     if missing() is not None:
-        return None
+        return None if find_spec("numba") is None else "unset NUMBA_DISABLE_JIT"
     try:
         from numba import njit
 
