@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 import numpy as np
@@ -21,6 +21,7 @@ from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Grain, Plan, Task, Tile
 from cqs.scores import Scores
+from cqs.scores.biases import numbers_of, with_numbers
 from cqs.sources import ArraySource, Input, InputSource, Source, like_of
 from cqs.sources.excerpts import source_of_task
 
@@ -121,7 +122,11 @@ class Worker:
         kernel = KERNELS[plan.setting.kernel]
         if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
             arrays = {name: like_of(getattr(source, name)) for name in "qkv"}
-            source = ArraySource(*borrowed(by_cupy=False, by_numpy=True, out=None, **arrays)[0][:3])
+            bias = None if scores is None else numbers_of(scores.bias)
+            q, k, v, view, _ = borrowed(by_cupy=False, by_numpy=True, out=None, **arrays, bias=bias)[0]
+            source = ArraySource(q, k, v)
+            if scores is not None and view is not bias:
+                scores = replace(scores, bias=with_numbers(scores.bias, view))
         like = like_of(source.q) if isinstance(source, InputSource) else np.empty(0)
         if kernel.takes(np) and not kernel.takes(namespace_of(q=like)):  # plans for GPUs also read from NumPy
             rule = f"have NumPy arrays for the plan's kernel, {kernel.name!r}"

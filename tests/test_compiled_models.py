@@ -272,3 +272,34 @@ def test_the_operators_are_kept_out_of_cuda_graphs() -> None:
 
     for operator in (torch.ops.cqs.attention, torch.ops.cqs.attention_backward):
         assert torch.Tag.cudagraph_unsafe in operator.default.tags
+
+
+@pytest.mark.parametrize(("kind", "is_one_graph"), [(np.float64, True), (np.float32, False)])
+def test_a_scale_of_numpy_may_change(kind: type, is_one_graph: bool) -> None:
+    def layer(x: Any, scale: Any) -> Any:
+        return cqs.autograd.attention(x, x, x, scale=scale)
+
+    x, compiled = torch.randn(2, 30, 8), torch.compile(layer, fullgraph=is_one_graph, backend="aot_eager")
+    for scale in (0.5, 0.25, 2.0):
+        torch.testing.assert_close(compiled(x, kind(scale)), layer(x, scale))
+
+
+@pytest.mark.parametrize(("name", "offset"), [("causal_lower_right", 23), ("causal_upper_left", 0)])
+def test_causal_masks_of_pytorch_are_in_the_graph(name: str, offset: int) -> None:
+    mask, q, k = getattr(pytest.importorskip("torch.nn.attention.bias"), name)(7, 30), *torch.randn(2, 2, 30, 8)
+
+    class Layer(torch.nn.Module):
+        def forward(self, q: Any, k: Any) -> Any:
+            return cqs.autograd.scaled_dot_product_attention(q[:, :7], k, k, mask)
+
+    expected = cqs.attention(q[:, :7], k, k, mask=Causal(offset))
+    torch.testing.assert_close(torch.compile(Layer(), fullgraph=True, backend="aot_eager")(q, k), expected)
+    torch.testing.assert_close(torch.export.export(Layer(), (q, k)).module()(q, k), expected)
+
+
+def test_alibi_may_be_made_inside_the_graph() -> None:
+    def layer(x: Any) -> Any:
+        return cqs.autograd.attention(x, x, x, bias=ALiBi.standard(2))
+
+    x = torch.randn(2, 30, 8)
+    torch.testing.assert_close(torch.compile(layer, fullgraph=True, backend="aot_eager")(x), layer(x))

@@ -53,7 +53,7 @@ def test_a_job_that_was_started_with_numba_wants_it(qkv: Arrays, job: Path, monk
     monkeypatch.setattr("cqs.jobs.job.unusable", lambda: "no numba")
     for kernel in ("auto", "numba"):
         with pytest.raises(
-            cqs.errors.OptionError, match="must be 'numba', as when the job was started, got no numba; inst"
+            cqs.errors.OptionError, match=r"must be 'numba', as when the job was started, got none \(no numba\); inst"
         ):
             cqs.attention(*qkv, job=job, kernel=kernel)
 

@@ -74,3 +74,9 @@ def test_a_relative_path_is_refused_in_another_folder(group: Path, monkeypatch: 
     monkeypatch.chdir(group)
     with pytest.raises(SourceError, match="`k` must have been opened by an absolute path"):
         elsewhere.read(None, 0, 5)
+
+
+def test_an_empty_array_has_a_job_and_a_map(tmp_path: Path) -> None:
+    empty = da.from_array(X[None][:0], chunks=16)
+    assert cqs.attention(empty, empty, empty, job=tmp_path / "job").shape == empty.shape
+    assert cqs.attention_map(empty, empty).size == 0

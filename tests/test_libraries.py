@@ -14,6 +14,8 @@ from problems import Problem, problems
 import cqs
 from cqs.errors import BackendError, DTypeError, OptionError
 from cqs.events import BytesRead, ResultMerged
+from cqs.masks import KeyLengths
+from cqs.scores import Scores
 from cqs.testing import assert_exact
 
 
@@ -278,3 +280,27 @@ def test_a_worker_refuses_arrays_that_the_kernel_of_its_plan_does_not_take() -> 
     x = array_api_strict.asarray(numbers)
     with pytest.raises(BackendError, match=r"`source` must have NumPy arrays for the plan's kernel.*'blockwise'"):
         cqs.Worker.of(cqs.plan(numbers, numbers, numbers), cqs.ArraySource(x, x, x))
+
+
+def test_lengths_may_be_an_array_that_cannot_be_iterated() -> None:
+    assert KeyLengths(array_api_strict.asarray([[1, 2], [3, 4]])) == KeyLengths([[1, 2], [3, 4]])
+
+
+def test_gradients_through_a_score_mod_of_any_library() -> None:
+    pytest.importorskip("torch")
+
+    def dq_of(x: Any) -> Any:
+        how = {"score_mod": lambda score, *_: score * score / 9}
+        return cqs.attention_backward(x, x, x, x, *cqs.attention(x, x, x, return_lse=True, **how), **how).dq
+
+    x = random(2, 9, 4).astype(np.float64)
+    np.testing.assert_allclose(np.from_dlpack(dq_of(array_api_strict.asarray(x))), dq_of(x), atol=1e-12)
+
+
+def test_a_worker_of_tensors_takes_a_bias_of_bfloat16() -> None:
+    torch = pytest.importorskip("torch")
+    x, bias = torch.randn(2, 9, 4).bfloat16(), torch.randn(9, 9).bfloat16()
+    plan = cqs.plan(x, x, x, bias=bias, workers=1)
+    worker = cqs.Worker.of(plan, cqs.ArraySource(x, x, x), Scores.of(plan.problem, x, bias=bias))
+    [partial] = worker.run(plan.task(0)).partials
+    np.testing.assert_allclose(partial.lse, cqs.attention(x, x, x, bias=bias, return_lse=True)[1], atol=1e-5)

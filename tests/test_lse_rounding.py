@@ -194,7 +194,7 @@ def test_autograd_with_dropout(by_function: bool, dropout_p: float, low: float) 
         changes = {"score_mod": lambda score, b, h, i, j: score + bias[b, 0, 0, j]}
     out, lse = attention(q, k, v, is_causal=True, dropout_p=dropout_p, seed=3, return_lse=True, **changes)
 
-    rule, tokens = Random(1 - dropout_p, 3).bind((3,), 4, N, N), np.arange(N)
+    rule, tokens = Random(1 - dropout_p, 3 + 2**64).bind((3,), 4, N, N), np.arange(N)
     kept = np.reshape([rule.at(head).visible(tokens[:, None], tokens) for head in np.ndindex(3, 4)], (3, 4, N, N))
     scores = (q @ k.repeat_interleave(2, 1).mT / 4 + bias).masked_fill(torch.ones(N, N).triu(1) > 0, -torch.inf)
     plain = (scores.softmax(-1) * torch.from_numpy(kept) / (1 - dropout_p)) @ v.repeat_interleave(2, 1)

@@ -39,3 +39,8 @@ def test_negative_numbers_are_refused() -> None:
 def test_a_limit_may_have_a_unit() -> None:
     ax = plot.memory_against_tokens({"scores": ([1e3, 1e4], [4e6, 4e8])}, limit="1 GiB")
     assert ax.lines[-1].get_ydata()[0] == 2**30
+
+
+def test_a_heatmap_of_a_trained_tensor_of_bfloat16() -> None:
+    weights = pytest.importorskip("torch").eye(3).bfloat16().requires_grad_()
+    assert plot.attention_heatmap(weights, 30, 30).has_data()

@@ -166,3 +166,14 @@ REFUSED: dict[str, Callable[[Any], Any]] = {
 def test_what_is_not_supported_says_what_to_do(message: str) -> None:
     with pytest.raises((BackendError, OptionError), match=message):
         REFUSED[message](numbers(2, 1, 3, 2))
+
+
+@pytest.mark.parametrize("kind", ["combined", "of FlexAttention"])
+def test_masks_that_hold_tensors_may_be_made_outside(kind: str) -> None:
+    x, near = numbers(1, 2, N, 4), torch.ones(N, N).triu(-3).bool()
+    mask = Causal() & near
+    if kind == "of FlexAttention":
+        create = pytest.importorskip("torch.nn.attention.flex_attention").create_block_mask
+        mask = create(lambda b, h, i, j: (j <= i) & (i - j <= 3), None, None, N, N, device="cpu")
+    found, expected = (func.grad(lambda x, m=m: attention(x, x, x, mask=m).sum())(x) for m in (mask, near.tril()))
+    torch.testing.assert_close(found, expected)

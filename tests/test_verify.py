@@ -331,3 +331,8 @@ def test_a_last_row_that_is_a_part_of_its_own_is_checked() -> None:
     out[0, -1] += 1e-3
     found = verify_rows(out, x, x, x, n_rows=None)
     assert (found.passed, found.n_rows) == (False, 513)
+
+
+def test_blocks_without_keys() -> None:
+    q, none, mask = np.ones((2, 9, 4)), np.ones((2, 0, 4)), cqs.masks.Blocks(np.ones((2, 0), bool), 8)
+    assert verify_rows(np.zeros_like(q), q, none, none, mask=mask).passed

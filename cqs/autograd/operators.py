@@ -7,6 +7,7 @@ which may change from call to call. Imported on first use, since it needs PyTorc
 import json
 from typing import Any, Never
 
+import numpy as np
 import torch
 
 from cqs.autograd.passes import Changing, backward, forward
@@ -15,7 +16,7 @@ from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.masks import Mask, is_json, mask_from_dict
+from cqs.masks import Causal, Mask, is_json, mask_from_dict
 from cqs.masks.conversion import is_causal_bias
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array
@@ -130,9 +131,9 @@ def attend(
     In that case `cqs.autograd.attention` itself computes it, or says what is wrong with them. This function is traced,
     so invalid numbers raise their errors when the graph runs. `seed` is only for dropout.
     """
-    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
-    if is_tracing and isinstance(scale, torch.Tensor) and not may_have_derivative(scale):
-        scale = float(scale)  # sizes are tensors there, and so is `width ** -0.5`; PyTorch's attention does the same
+    scale, softcap = _as_float(scale), _as_float(softcap)
+    are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
+    mask = _as_rule(mask, q, k) if are_tensors and is_causal_bias(mask) else mask
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
@@ -145,7 +146,6 @@ def attend(
         options["is_relative"], bias = True, bias.table
     is_known = not unknown and isinstance(return_lse, bool) and (seed is None or (type(seed) is int and seed >= 0))
     is_without = engine is None and score_mod is None and not isinstance(dropout_p, bool) and dropout_p == 0
-    are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
     are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
     are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
     if not (is_known and is_without and are_tensors and _is_plain(options)):
@@ -158,6 +158,22 @@ def attend(
     text = _as_text(_without_numbers(options, whole, real))
     out, lse = attention(q, k, v, mask, sink_logits, bias, whole, real, text)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _as_float(x: Any) -> Any:
+    """Convert a number of NumPy, as PyTorch's attention does. In `torch.jit.trace`, `width ** -0.5` is a tensor."""
+    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    if is_tracing and isinstance(x, torch.Tensor) and not may_have_derivative(x):
+        return float(x)
+    return float(x) if isinstance(x, (np.floating, np.ndarray)) and x.ndim == 0 else x
+
+
+def _as_rule(bias: Any, q: Array, k: Array) -> Any:
+    """Return the rule of a `CausalBias`, or the bias itself if it was made for another diagonal."""
+    if bias.variant.name != "LOWER_RIGHT":
+        return Causal()
+    offset = bias.seq_len_kv - bias.seq_len_q
+    return Causal(offset) if offset == k.shape[-2] - q.shape[-2] else bias
 
 
 def _is_differentiated(x: Array | None) -> bool:

@@ -256,7 +256,7 @@ def may_have_derivative(x: Any) -> bool:
 
     Every tensor of a transform of `torch.func` counts, since it only tells about the innermost transform.
     """
-    if not is_tensor(x):
+    if isinstance(x, float) or not is_tensor(x):  # `torch.compile` warns of `is_tensor`
         return False
     torch: Any = sys.modules["torch"]
     return bool(x.requires_grad or torch._C._functorch.is_functorch_wrapped_tensor(x) or is_dual(x))

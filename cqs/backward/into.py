@@ -7,7 +7,7 @@ import numpy as np
 
 from cqs.backend.arrays import is_on_gpu, namespace_of
 from cqs.backward.gradients import Gradients
-from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources import ArrayInput, Input, like_of, refuse_overlap
 from cqs.sources.arrays import check_writeable
@@ -32,10 +32,13 @@ def checked_into(into: Any, problem: AttentionProblem, read: Mapping[str, Input]
         got = ", ".join(type(x).__name__ for x in (into if isinstance(into, tuple | list) else [into])) or "none"
         remedy = "for files, give what `np.lib.format.open_memmap(path, 'w+', dtype, shape)` returns"
         raise OptionError.of("into", "be three NumPy arrays, for dq, dk and dv", got, remedy)
+    if not isinstance(like_of(read["q"]), np.ndarray):
+        got, remedy = type(like_of(read["q"])).__name__, "give NumPy arrays, or CPU tensors without `kernel`"
+        raise BackendError.of("into", "be left out unless NumPy computes", f"q of {got}", remedy)
     others, dtype = dict(read), problem.accumulator_dtype
     for n, (x, (of, shape)) in enumerate(zip(into, problem.input_shapes.items(), strict=True)):
         name = f"into[{n}]"
-        namespace_of(**{"q": like_of(read["q"]), name: x})
+        namespace_of(**{name: x})
         if x.shape != shape:
             raise ShapeError.of(name, f"have the shape of {of}, {shape}", x.shape, "reallocate it")
         if dtype_name(x) != dtype:

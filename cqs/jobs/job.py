@@ -63,7 +63,7 @@ class Job:
         like = like_of(source.q)
         if not isinstance(like, np.ndarray):
             got = f"{type(like).__module__}.{type(like).__name__}"
-            remedy = "give NumPy arrays or files; with backend='cupy' a GPU computes"
+            remedy = "give NumPy arrays or files, or CPU tensors without `kernel`; with backend='cupy' a GPU computes"
             raise BackendError.of("job", "be left out unless inputs are NumPy arrays or files", got, remedy)
         directory = JobDirectory(path)
         directory.check_place()

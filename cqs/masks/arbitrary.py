@@ -22,7 +22,7 @@ from cqs.masks.padding import padding_of
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
-__all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array"]
+__all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -51,7 +51,7 @@ class Dense(EvaluatedMask):
         """View a tensor again. PyTorch frees its memory when it moves it, as to share it with another process."""
         base = getattr(self.array, "base", None)
         if is_torch_array(base) and base.shape == self.array.shape:
-            object.__setattr__(self, "array", np.asarray(base))
+            object.__setattr__(self, "array", read_tensor(base))
 
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
@@ -294,3 +294,9 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         got = f"{type(array).__name__}, {error}"
         remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
         raise BackendError.of(name, "be an array that NumPy can read", got, remedy) from None
+
+
+def read_tensor(tensor: Any) -> npt.NDArray[Any]:
+    """View a tensor of a mask on the host, also inside `torch.func.grad`, where PyTorch would wrap it first."""
+    with sys.modules["torch"]._C._DisableFuncTorch():
+        return read_array("mask", tensor.cpu())

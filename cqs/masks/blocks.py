@@ -131,6 +131,8 @@ class Blocks(Mask):
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the blocks of the pairs. Only for a layout without batch entries and heads."""
         layout = self.layout.reshape(self.layout.shape[-2:])
+        if not layout.size:
+            return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), bool)
         blocks = np.minimum(k_idx // self._sizes[1], self.layout.shape[-1] - 1)  # `segments` may ask about the end
         seen: Booleans = layout[q_idx // self._sizes[0], blocks]
         return seen

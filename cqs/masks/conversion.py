@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from cqs.errors import OptionError, ShapeError
-from cqs.masks.arbitrary import Dense, Predicate
+from cqs.masks.arbitrary import Dense, Predicate, read_tensor
 from cqs.masks.bands import Causal
 from cqs.masks.blocks import Blocks
 from cqs.masks.mask import Mask
@@ -100,7 +100,7 @@ def _of_block_mask(mask: Any) -> Mask:
 
 def _layout(counts: Any, indices: Any, n_blocks: int) -> Booleans:
     """Return the `Blocks.layout` of tensors with the number of blocks that each row sees, and their indices."""
-    counts, indices = counts.cpu().numpy(), indices.cpu().numpy()
+    counts, indices = read_tensor(counts), read_tensor(indices)
     while len(counts) == 1 and counts.ndim > 1:  # the same for all batch entries
         counts, indices = counts[0], indices[0]
     is_listed = (np.arange(indices.shape[-1]) < counts[..., None]) & (indices < n_blocks)

@@ -49,6 +49,8 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
     """
     if isinstance(values, int):  # also one that `torch.compile` does not know yet
         return None
+    if hasattr(values, "__dlpack__") and not hasattr(values, "tolist"):  # the standard has no way to iterate
+        values = np.from_dlpack(values)
     if hasattr(values, "tolist"):  # arrays of most libraries
         try:
             values = values.tolist()

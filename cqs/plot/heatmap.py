@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from cqs.backend.arrays import is_tensor
 from cqs.errors import OptionError, ShapeError
 from cqs.plot.style import EMPTY, axes, pyplot
 from cqs.types import Array
@@ -41,7 +42,7 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
     OptionError
         If a weight is negative.
     """
-    weights = np.asarray(weights, np.float64)
+    weights = np.asarray(weights.detach().cpu().double() if is_tensor(weights) else weights, np.float64)
     if weights.ndim != 2 or 0 in weights.shape:
         remedy = "take one head, as in `weights[0]`"
         raise ShapeError.of("weights", "have two axes, queries and keys", f"shape {weights.shape}", remedy)

@@ -64,7 +64,8 @@ class ALiBi:
             if isinstance(slopes, str | Mapping | Set):
                 raise TypeError
             # inside `jax.jit`, the elements of a known array would be traced
-            numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_of_jax(slopes) else slopes))
+            is_array = not isinstance(slopes, list | tuple) and is_of_jax(slopes)  # which `torch.compile` cannot trace
+            numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
         except (TypeError, ValueError):
             raise OptionError.of(
                 "slopes", "be numbers, one for each head", repr(slopes), "see ALiBi.standard"

@@ -28,6 +28,7 @@ __all__ = [
     "checked_score_mod",
     "is_empty",
     "leaves_of",
+    "like_scores",
     "made_up",
     "of_head",
 ]
@@ -173,7 +174,13 @@ class OfTensors:
         torch.get_num_threads()  # applies `set_num_threads` to a new thread, whose products would else have other bits
         with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
             new: Array = self.calling.answer(self.function, (scores, *indices))
-        return new if is_tensor(scores) else np.asarray(as_tensor(new).to(as_tensor(scores).dtype))
+        return new if is_tensor(scores) else like_scores(as_tensor(new).to(as_tensor(scores).dtype), scores)
+
+
+def like_scores(tensor: Array, scores: Array) -> Array:
+    """Return a tensor in main memory as an array of the library and device of the scores."""
+    array = np.asarray(tensor)
+    return array if isinstance(scores, np.ndarray) else namespace_of(q=scores).asarray(array, device=scores.device)
 
 
 def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_idx: Array) -> Array:

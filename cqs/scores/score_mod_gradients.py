@@ -10,7 +10,7 @@ from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.problem import AttentionProblem
-from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, made_up, of_head
+from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.types import Array
 
 __all__ = ["VJP", "CapturedSums", "added", "check_differentiable", "vjp_of"]
@@ -123,7 +123,7 @@ def vjp_of(
         is_spoilt = not all(x is None or x.sum().isfinite() for x in wide)  # a sum, since gradients may be sparse
         if is_spoilt and of_new.isfinite().all() and not of_new.all():
             wide = _of_seen_pairs(score_mod, input_scores, queries, keys, leaves, of_new)
-        return (dscores if is_tensor(scores) else dscores.numpy()), wide
+        return (dscores if is_tensor(scores) else like_scores(dscores, scores)), wide
 
     return differentiate
 

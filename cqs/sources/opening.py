@@ -237,5 +237,5 @@ def _check_library(source: InputSource) -> None:
     like = like_of(source.q)
     if not isinstance(like, np.ndarray):
         got = f"{type(like).__module__}.{type(like).__name__}"
-        remedy = "leave `out` out and write what comes back, or give NumPy arrays"
+        remedy = "leave `out` out and write what comes back, or give NumPy arrays, or CPU tensors without `kernel`"
         raise BackendError.of("out", "be an array of the inputs' library, as files take NumPy arrays", got, remedy)

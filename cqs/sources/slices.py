@@ -40,7 +40,7 @@ def _chunk_of(array: Any) -> tuple[int, ...] | None:
     chunks = getattr(dataset_of(array), "chunks", None)
     if not isinstance(chunks, tuple) or len(chunks) != len(array.shape):
         return None
-    return tuple(max(n) if isinstance(n, tuple) else n for n in chunks)  # Dask and xarray list all sizes
+    return tuple(max(*n, 1) if isinstance(n, tuple) else n for n in chunks)  # Dask and xarray list all sizes
 
 
 def _chunk_bytes(array: Any) -> int:
