@@ -234,7 +234,7 @@ class _Helper:
     """Work that a thread of a pool does unless it is cancelled earlier.
 
     A `Future` does the same, but Ctrl-C can leave its lock held, and then its thread never ends. Here, each step is
-    atomic and may be repeated.
+    atomic and may be repeated. The work is dropped at once: it holds a task's arrays, and a busy pool may keep this.
     """
 
     def __init__(self, work: Callable[[], None]) -> None:
@@ -252,17 +252,24 @@ class _Helper:
                 self._work()
             except BaseException as error:
                 self.error = error
-            self._is_done = True
+            self._work, self._is_done = _nothing, True
             self._ended.release()
 
     def cancel(self) -> bool:
         """Cancel the work if it has not started, and return whether it is cancelled."""
-        return not self._decision.setdefault("has started", False)
+        if self._decision.setdefault("has started", False):
+            return False
+        self._work = _nothing
+        return True
 
     def wait(self) -> None:
         """Wait until the work has ended."""
         while not self._is_done:
             self._ended.acquire(timeout=WAIT)
+
+
+def _nothing() -> None:
+    pass
 
 
 def _started(helpers: list[_Helper]) -> Iterator[_Helper]:
