@@ -123,6 +123,7 @@ class Worker:
         if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
             arrays = {name: like_of(getattr(source, name)) for name in "qkv"}
             bias = None if scores is None else numbers_of(scores.bias)
+            bias = None if isinstance(bias, np.ndarray) else bias
             q, k, v, view, _ = borrowed(by_cupy=False, by_numpy=True, out=None, **arrays, bias=bias)[0]
             source = ArraySource(q, k, v)
             if scores is not None and view is not bias:

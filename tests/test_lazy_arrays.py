@@ -70,7 +70,7 @@ def test_an_array_that_was_moved_is_not_read_as_its_fill_value(opened: Any, grou
 def test_a_relative_path_is_refused_in_another_folder(group: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(group.parent)
     elsewhere = sent(WAYS["Dask"](group.name))
-    np.testing.assert_array_equal(elsewhere.read(None, 0, 5), X[:, :5])
+    np.testing.assert_array_equal(sent(WAYS["Dask"](group.name)).read(None, 0, 5), X[:, :5])
     monkeypatch.chdir(group)
     with pytest.raises(SourceError, match="`k` must have been opened by an absolute path"):
         elsewhere.read(None, 0, 5)
@@ -80,3 +80,37 @@ def test_an_empty_array_has_a_job_and_a_map(tmp_path: Path) -> None:
     empty = da.from_array(X[None][:0], chunks=16)
     assert cqs.attention(empty, empty, empty, job=tmp_path / "job").shape == empty.shape
     assert cqs.attention_map(empty, empty).size == 0
+
+
+def test_a_store_may_have_grown_since_it_was_opened(opened: Any, group: Path) -> None:
+    k = opened(group)
+    zarr.open_array(group / "x").append(X, axis=1)
+    np.testing.assert_array_equal(cqs.attention(X, k, X, workers=7), cqs.attention(X, X, X, workers=7))
+
+
+def test_a_process_looks_for_a_store_once_for_all_tasks(group: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    k, requests = SliceInput.of(WAYS["Dask"](group), "k"), []
+    monkeypatch.setattr("cqs.sources.zarr_stores._open_again", requests.append)
+    for _ in range(3):
+        pickle.loads(pickle.dumps(k)).read(None, 0, 5)
+    assert len(requests) == 1
+
+
+def test_dask_may_read_by_an_older_zarr(group: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    k = WAYS["Dask"](group)
+    monkeypatch.setattr(zarr, "__version__", "3.0.10")
+    np.testing.assert_array_equal(sent(k).read(None, 0, 5), X[:, :5])
+
+
+def test_another_part_of_a_file_that_xarray_maps_may_be_the_output(tmp_path: Path) -> None:
+    both = np.lib.format.open_memmap(tmp_path / "both.npy", "w+", X.dtype, (2, *X.shape))
+    both[0] = X
+    cqs.attention(X, xr.DataArray(both[0]), X, out=both[1], workers=7)
+    np.testing.assert_array_equal(both[1], cqs.attention(X, X, X, workers=7))
+
+
+def test_a_zip_file_that_another_process_would_empty_is_not_sent(tmp_path: Path) -> None:
+    with zarr.storage.ZipStore(tmp_path / "x.zip", mode="w") as store:
+        k = SliceInput.of(da.from_array(zarr.create_array(store, data=X), name=False), "k")
+        with pytest.raises(SourceError, match="a ZIP file that is being created"):
+            pickle.dumps(k)

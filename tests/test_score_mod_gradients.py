@@ -165,3 +165,9 @@ def test_a_limit_of_large_scores_that_changes_between_the_passes_is_noticed() ->
     limit = 50.0
     with pytest.raises(OptionError, match="`score_mod` must not change before gradients are computed"):
         out.sum().backward()
+
+
+def test_a_function_may_be_written_for_small_scores_only() -> None:
+    x, table = torch.nn.functional.normalize(torch.randn(2, 40, 8), dim=-1).requires_grad_(), torch.randn(9)
+    attention(x, x, x, score_mod=lambda score, *_: score + table[(4 * score + 4).long()]).sum().backward()
+    assert x.grad.isfinite().all()

@@ -244,10 +244,11 @@ def test_without_zarr_the_message_says_what_to_install(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["x.zarr"]
 
 
-def test_an_old_zarr_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["2.18.3", "3.0.10"])
+def test_an_old_zarr_is_refused(version: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     stored(tmp_path / "x.zarr")
-    monkeypatch.setattr(zarr, "__version__", "2.18.3")
-    with pytest.raises(BackendError, match=r"zarr 3.1 or later, got 2.18.3; `pip install"):
+    monkeypatch.setattr(zarr, "__version__", version)
+    with pytest.raises(BackendError, match=f"zarr 3.1 or later, got {version}; `pip install"):
         cqs.attention(X, tmp_path / "x.zarr", X)
 
 

@@ -169,6 +169,9 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
     with plain_arithmetic():  # the same in both passes
         for head, queries, keys in some_pairs(problem.mask, heads, T, S):
             changes: Any = scores.at(head).score_mod
-            new = changes(*made_up(q, problem, queries, keys, n_decades=4))  # large ones show the limit of a clamp
+            try:  # large scores show the limit of a clamp; on a GPU, an index that is too large would be fatal
+                new = changes(*made_up(q, problem, queries, keys, n_decades=1 if q.is_cuda else 4))
+            except Exception:  # of any type, from a function that is written for small scores
+                new = changes(*made_up(q, problem, queries, keys))
             hasher.update(new.double().cpu().numpy().tobytes())
     return answers | {"score_mod": hasher.hexdigest()}

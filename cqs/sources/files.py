@@ -191,7 +191,7 @@ def hold(target: Path, is_directory: bool = False) -> int:
         remedy = "wait for it, or choose another `out`"
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
     with suppress(OSError):  # what replaces a private file is private; not every file system has permissions
-        os.chmod(unfinished_of(target), stat.S_IMODE(target.stat().st_mode) | (0o700 if is_directory else 0o600))
+        os.chmod(unfinished_of(target), target.stat().st_mode & 0o777 | (0o700 if is_directory else 0o600))
     return descriptor
 
 

@@ -1,16 +1,24 @@
 """The arrays that a lazy array of Dask or xarray reads, as far as it shows them."""
 
 import os
-from collections.abc import Iterator
-from dataclasses import dataclass
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import Any, Self
 
-from cqs.errors import SourceError
-from cqs.sources.zarr_stores import is_zarr, read_again, refuse_absent, to_send
+import numpy as np
 
-__all__ = ["SentStores", "sources_of"]
+from cqs.errors import SourceError
+from cqs.sources.zarr_stores import current_of, is_outdated, is_zarr, refuse_absent, refuse_incomplete, to_send
+
+__all__ = ["Stores", "sources_of"]
 
 _INSIDE_XARRAY = ("_variable", "_data", "array", "_array")  # attributes that lead from a DataArray to what it reads
+_AT_ONCE = 16  # requests for metadata
+_checked: deque[str] = deque(maxlen=16)  # keys of the latest `Stores` that were sent to this process, and found
 
 
 def sources_of(array: Any) -> list[Any]:
@@ -37,42 +45,67 @@ def _arrays_in(held: Any) -> Iterator[Any]:
 
 
 def _unwrapped(x: Any) -> Any:
-    """Return the array inside xarray's wrappers, without reading it."""
+    """Return the stored array inside xarray's wrappers, without reading it."""
     while type(x).__module__.startswith("xarray."):
         inner = next((getattr(x, name) for name in _INSIDE_XARRAY if hasattr(x, name)), None)
-        if inner is None:
+        if inner is None or isinstance(inner, np.ndarray):
             break
         x = inner
     return x
 
 
-@dataclass(slots=True)
-class SentStores:
-    """The Zarr arrays inside a lazy array that is sent to another process, which would read missing ones as zeros.
+@dataclass(frozen=True, slots=True)
+class Stores:
+    """The Zarr arrays inside a lazy array. Those that a process does not find would be read as their fill value.
 
     Parameters
     ----------
-    unchecked : list of zarr.Array
-        Arrays whose metadata the sender could read, and the receiver has yet to.
+    arrays : list of zarr.Array
+        All of them.
+    found : list of zarr.Array
+        Those whose metadata the caller could read, so that other processes must be able to.
     directory : str or None
-        Working directory of the sender, if a path is relative to it. Such a path cannot be changed inside a graph.
+        Working directory of their sender, if a path is relative to it. Such a path cannot be changed inside a graph.
+    key : str
+        Random name, by which a process knows that it has checked these for an earlier task.
     """
 
-    unchecked: list[Any]
-    directory: str | None
+    arrays: list[Any]
+    found: list[Any]
+    directory: str | None = None
+    key: str = field(default_factory=lambda: os.urandom(16).hex())
 
     @classmethod
-    def of(cls, array: Any, name: str) -> Self:
-        """Note what a lazy array reads. Raise a `SourceError` if no other process can read that."""
-        stored = list(filter(is_zarr, sources_of(array)))
-        relative = [x for x in stored if to_send(x, name) is not x]
-        return cls([x for x in stored if read_again(x, name) is not x], os.getcwd() if relative else None)
+    def of(cls, sources: Sequence[Any], name: str) -> Self | None:
+        """Check the Zarr arrays among some `sources_of` by `refuse_incomplete`. None if there are none to check."""
+        arrays = list(filter(is_zarr, sources))
+        if not arrays or is_outdated(sys.modules["zarr"]):
+            return None
 
-    def check(self, name: str) -> None:
-        """Raise a `SourceError` unless this process reads the same arrays."""
+        def is_found(array: Any) -> bool:
+            current = current_of(array, name)
+            refuse_incomplete(array, current, name)
+            return current is not array
+
+        return cls(arrays, [*compress(arrays, _requested(is_found, arrays))])
+
+    def for_sending(self, name: str) -> Self:
+        """Return what another process has to check. Raise a `SourceError` if none can read them, see `to_send`."""
+        relative = [x for x in self.arrays if to_send(x, name) is not x]
+        return replace(self, directory=self.directory or os.getcwd()) if relative else self
+
+    def check_elsewhere(self, name: str) -> None:
+        """Raise a `SourceError` unless this process, which they were sent to, reads the same arrays."""
+        if self.key in _checked:
+            return
         if self.directory is not None and self.directory != os.getcwd():
             got = f"one relative to {self.directory}, while a worker is in {os.getcwd()}"
             raise SourceError.of(name, "have been opened by an absolute path", got, "open it by `os.path.abspath`")
-        for array in self.unchecked:
-            refuse_absent(array, name)
-        self.unchecked = []
+        _requested(lambda array: refuse_absent(array, name), self.found)
+        _checked.append(self.key)
+
+
+def _requested(request: Callable[[Any], Any], arrays: Sequence[Any]) -> list[Any]:
+    """Make a request for each array, several at a time: there may be hundreds, on another machine."""
+    with ThreadPoolExecutor(_AT_ONCE) as threads:
+        return [*threads.map(request, arrays)]

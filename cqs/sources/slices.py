@@ -16,11 +16,11 @@ from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.hdf5 import dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
-from cqs.sources.lazy_arrays import SentStores, sources_of
+from cqs.sources.lazy_arrays import Stores, sources_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
-from cqs.sources.zarr_stores import is_zarr, refuse_incomplete
+from cqs.sources.zarr_stores import is_zarr
 from cqs.types import HeadIndex
 
 __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
@@ -82,7 +82,8 @@ class SliceInput(OnDisk):
     array: Any
     name: str
     _stamp: Stamp | None = None
-    _sent: SentStores | None = None
+    _stores: Stores | None = None
+    _is_sent: bool = False
 
     is_staged: bool = field(default=True, init=False)
 
@@ -93,11 +94,13 @@ class SliceInput(OnDisk):
         Raises
         ------
         SourceError
-            If the array is marked as an incomplete output.
+            If the array, or one that it reads, is marked as an incomplete output or is gone.
         """
-        for source in (dataset_of(array), *sources_of(array)):
-            (refuse_incomplete if is_zarr(source) else refuse_unfinished)(source, name)
-        return cls(array, name, stamp_of(dataset_of(array)))
+        sources = sources_of(array)
+        stores = Stores.of(sources, name)
+        for source in (dataset_of(array), *(x for x in sources if stores is None or not is_zarr(x))):
+            refuse_unfinished(source, name)
+        return cls(array, name, stamp_of(dataset_of(array)), stores)
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -135,8 +138,8 @@ class SliceInput(OnDisk):
             If the library fails or returns something else than the requested numbers, or if the file has changed.
         """
         index = (slice(None),) * (len(self.shape) - 2) if lead is None else lead
-        if self._sent is not None:
-            self._sent.check(self.name)
+        if self._is_sent and self._stores is not None:
+            self._stores.check_elsewhere(self.name)
         try:
             block = self._sliced(index, start, stop)
             rows = np.asarray(block)
@@ -179,7 +182,8 @@ class SliceInput(OnDisk):
     def __reduce__(self) -> tuple[Any, ...]:
         dataset = dataset_of(self.array)
         if file_of(dataset) is None or not is_of_h5py(self.array) or dataset.dtype.names:
-            return type(self), (self.array, self.name, None, self._sent or SentStores.of(self.array, self.name))
+            stores = self._stores and self._stores.for_sending(self.name)
+            return type(self), (self.array, self.name, None, stores, True)
         file = dataset.file
         described = self.name, self._stamp, tuple(self.shape), self.dtype, file.mode != "r", file.driver
         return _Elsewhere, (os.path.abspath(file.filename), name_in_file(dataset), *described)

@@ -23,7 +23,7 @@ from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
-from cqs.sources.zarr_stores import directory_of, import_zarr, read_again
+from cqs.sources.zarr_stores import current_of, directory_of, import_zarr, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
 
@@ -120,7 +120,7 @@ class ZarrOutput(OnDisk):
         self._mark(earlier, is_complete=False)
         try:
             for name, x in self.inputs.items():
-                if any(run_of(read_again(array, name).attrs) == self._run for array in zarr_arrays_of(x)):
+                if any(run_of(current_of(array, name).attrs) == self._run for array in zarr_arrays_of(x)):
                     raise shared_error("out", name, self.where)
         except BaseException:
             with suppress(Exception):  # the first error says more

@@ -18,9 +18,11 @@ from cqs.errors import BackendError, SourceError
 from cqs.sources.marks import refuse_unfinished
 
 __all__ = [
+    "current_of",
     "directory_behind",
     "directory_of",
     "import_zarr",
+    "is_outdated",
     "is_remote",
     "is_zarr",
     "is_zarr_path",
@@ -44,11 +46,16 @@ def import_zarr() -> ModuleType:
         import zarr
     except ImportError:
         raise BackendError('Zarr arrays need the package zarr; `pip install "cqs-attention[zarr]"`') from None
-    if [int(n) for n in re.findall(r"\d+", zarr.__version__)[:2]] < [3, 1]:
+    if is_outdated(zarr):
         raise BackendError(
             f'Zarr arrays need zarr 3.1 or later, got {zarr.__version__}; `pip install "cqs-attention[zarr]"`'
         )
     return zarr
+
+
+def is_outdated(zarr: ModuleType) -> bool:
+    """Whether this Zarr is older than version 3.1."""
+    return [int(n) for n in re.findall(r"\d+", zarr.__version__)[:2]] < [3, 1]
 
 
 def is_zarr(x: object) -> bool:
@@ -94,46 +101,58 @@ def _open_again(array: Any) -> Any:
     return import_zarr().open_array(array.store_path, mode="r", zarr_format=array.metadata.zarr_format)
 
 
-def read_again(array: Any, name: str) -> Any:
+def current_of(array: Any, name: str) -> Any:
     """Open an array again, to see the attributes that it has now; the same one if its store cannot.
 
     Raises
     ------
     SourceError
-        If other metadata has changed: Zarr would read wrong numbers, and write the old metadata with any attribute.
-        Also if the request fails, since checks that rest on the answer must not pass for lack of one.
+        If the request fails, since checks that rest on the answer must not pass for lack of one.
     """
+    import_zarr()  # whose error is not the store's
     try:
-        current = _open_again(array)
+        return _open_again(array)
     except (FileNotFoundError, NotImplementedError, ValueError):  # no metadata of its own, or no way to open it to read
         return array
     except Exception as error:  # stores raise errors of any type
         raise SourceError(f"`{name}` cannot be read: {reason_in(error)}; run again") from error
+
+
+def read_again(array: Any, name: str) -> Any:
+    """Return what `current_of` does, for an array that cqs itself reads or writes.
+
+    Raises
+    ------
+    SourceError
+        If other metadata has changed: Zarr would read wrong numbers, and write the old metadata with any attribute.
+    """
+    current = current_of(array, name)
     if _description(current) != _description(array):
         remedy = "open it again, without consolidated metadata"
         raise SourceError(f"`{name}` was resized or replaced since it was opened; {remedy}")
     return current
 
 
-def refuse_incomplete(array: Any, name: str) -> bool:
-    """Check an input by what its store has now, and return whether that includes its metadata.
+def refuse_incomplete(array: Any, current: Any, name: str) -> None:
+    """Check an input, given its `current_of`.
 
     Raises
     ------
     SourceError
-        If it is marked as an incomplete output, or has neither metadata nor a first chunk. Also see `read_again`.
+        If it is marked as an incomplete output, or its store seems to have neither metadata nor chunks.
     """
-    current = read_again(array, name)
     refuse_unfinished(current, name)
-    if current is array and _lacks_first_chunk(array):  # some stores have chunks, and only consolidated metadata
+    if current is array and _lacks_chunks(array):  # some stores have chunks, and only consolidated metadata
         refuse_absent(array, name, "check whether it was moved")
-    return current is not array
 
 
-def _lacks_first_chunk(array: Any) -> bool:
-    first = array.store_path / array.metadata.encode_chunk_key((0,) * array.ndim)
+def _lacks_chunks(array: Any) -> bool:
+    """Whether the first chunk, the last and one between them are missing. Padding need not be stored."""
+    sync = import_module("zarr.core.sync").sync
     try:
-        return array.size > 0 and not import_module("zarr.core.sync").sync(first.exists())
+        last = [(n - 1) // size for n, size in zip(array.shape, array.shards or array.chunks, strict=True)]
+        keys = {array.metadata.encode_chunk_key(tuple(n * half // 2 for n in last)) for half in range(3)}
+        return array.size > 0 and not any(sync((array.store_path / key).exists()) for key in keys)
     except Exception:  # of any type, from a store that cannot tell
         return False
 

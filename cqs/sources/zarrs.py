@@ -21,7 +21,15 @@ from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
-from cqs.sources.zarr_stores import directory_of, import_zarr, reason_in, refuse_absent, refuse_incomplete, to_send
+from cqs.sources.zarr_stores import (
+    directory_of,
+    import_zarr,
+    read_again,
+    reason_in,
+    refuse_absent,
+    refuse_incomplete,
+    to_send,
+)
 from cqs.types import HeadIndex
 
 __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of"]
@@ -160,10 +168,11 @@ class ZarrInput(OnDisk):
         Raises
         ------
         SourceError
-            If its chunks differ in shape; also see `refuse_incomplete`.
+            If its chunks differ in shape; also see `read_again` and `refuse_incomplete`.
         """
-        has_metadata = refuse_incomplete(array, name)
-        return cls(array, name, layout_of(array, name), _has_metadata=has_metadata)
+        current = read_again(array, name)
+        refuse_incomplete(array, current, name)
+        return cls(array, name, layout_of(array, name), _has_metadata=current is not array)
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> Self:
