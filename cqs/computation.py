@@ -70,11 +70,12 @@ class Computation:
             for bundle in task.bundles:
                 queries += (feed.take(Read("queries", s.query, task.heads), task.index) for s in bundle.strips)
                 partial = self._attend(task, bundle, queries, [chunks[key] for key in bundle.keys])
-                feed.release(queries)
-                queries.clear()
+                _let_go(feed, queries)
                 yield list(_rows_of(partial, bundle))
         finally:
-            feed.release([*chunks.values(), *queries])
+            queries += chunks.values()
+            chunks.clear()
+            _let_go(feed, queries)
 
     def _compute_streamed(self, task: Task, feed: Feed) -> Iterator[Partial]:
         """Yield the results of the strips of a task whose keys are streamed."""
@@ -114,11 +115,14 @@ class Computation:
                         begun.add(rows)
                         del partial
                 finally:
-                    feed.release([] if chunk is None else [chunk])
+                    held: list[Array] = [] if chunk is None else [chunk]
                     del chunk
+                    _let_go(feed, held)
             return total
         finally:
-            feed.release([queries])
+            held = [queries]
+            del queries
+            _let_go(feed, held)
 
     def _skip_blind_rows(self, task: Task, rows: Group, keys: Group) -> Group:
         """Report rows at both ends as done if they see none of the keys, and return the others."""
@@ -218,6 +222,12 @@ def _rows_of(partial: Partial, bundle: Bundle) -> Iterator[Partial]:
 def _of_strip(task: Task, strip: Strip) -> Task:
     """Return a task that consists of one strip of another."""
     return Task(task.index, (Bundle((strip,), strip.keys, frozenset()),), task.heads)
+
+
+def _let_go(feed: Feed, groups: list[Array]) -> None:
+    """Empty a list while its groups are released, so that their memory is free before the feed reads more."""
+    feed.release(groups.pop(0) for _ in range(len(groups)))
+    groups.clear()
 
 
 def _rest(task: Task, n_done: int) -> Task:

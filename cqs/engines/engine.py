@@ -186,14 +186,14 @@ class ExecutorEngine:
         arrays, so they are also stopped, and waited for.
         """
         refuse_other_threads(worker)
-        pending: deque[Future[TaskResult]] = deque()
+        pending: deque[Future[list[TaskResult]]] = deque()
         emit, stop, caller = worker.emit, _LocalEvent(), _this_process()
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
         def pass_on() -> None:
             with explained_pickling():
-                result = result_of(pending[0], self.executor)
+                result = result_of(pending[0], self.executor).pop()
             pending.popleft()
             if emit is not None:
                 for event in result.events:
@@ -232,15 +232,18 @@ class _LocalEvent(threading.Event):
 
 @dataclass(frozen=True, slots=True)
 class _InContext:
-    """A function that sees the caller's context variables, unless it is sent to another process."""
+    """A function that sees the caller's context variables, unless it is sent to another process.
+
+    Its result comes in a list, for the caller to take out: a thread of the executor may keep the future for a while.
+    """
 
     function: Callable[..., TaskResult]
     context: Context | None = None
 
     __name__ = "attention"  # Dask names a task without one by its `repr`, which formats all its arrays
 
-    def __call__(self, *arguments: Any) -> TaskResult:
-        return self.function(*arguments) if self.context is None else self.context.run(self.function, *arguments)
+    def __call__(self, *arguments: Any) -> list[TaskResult]:
+        return [self.function(*arguments) if self.context is None else self.context.run(self.function, *arguments)]
 
     def __reduce__(self) -> tuple[type, tuple[object]]:
         return type(self), (self.function,)

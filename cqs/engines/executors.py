@@ -14,7 +14,7 @@ from cqs.worker import TaskResult
 __all__ = ["explained_pickling", "has_method", "n_workers_of", "result_of"]
 
 
-def result_of(future: Future[TaskResult], executor: Executor) -> TaskResult:
+def result_of(future: Future[list[TaskResult]], executor: Executor) -> list[TaskResult]:
     """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
     try:
         return future.result()

@@ -149,10 +149,11 @@ class ZarrOutput(OnDisk):
         """Write to one chunk, and wait for the request to end in any case.
 
         If Zarr is interrupted, or one of several chunks fails, its requests go on, and could spoil the next run.
+        It gets a copy: its threads let go of that later, and a view would keep a whole result alive beside the next.
         """
         try:
             with delayed_interrupts():
-                self.array.set_basic_selection(place, rows.astype(self.dtype, copy=False))
+                self.array.set_basic_selection(place, rows.astype(self.dtype))
         except MemoryError:
             raise
         except Exception as error:
