@@ -303,3 +303,9 @@ def test_alibi_may_be_made_inside_the_graph() -> None:
 
     x = torch.randn(2, 30, 8)
     torch.testing.assert_close(torch.compile(layer, fullgraph=True, backend="aot_eager")(x), layer(x))
+
+
+def test_a_causal_mask_for_other_lengths_is_refused_when_compiled() -> None:
+    mask, x = pytest.importorskip("torch.nn.attention.bias").causal_lower_right(7, 30), torch.randn(2, 30, 8)
+    with pytest.raises(cqs.errors.ShapeError, match="be made for 30 queries and 30 keys"):
+        torch.compile(lambda x: cqs.autograd.attention(x, x, x, mask=mask), backend="aot_eager")(x)

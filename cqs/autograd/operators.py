@@ -16,8 +16,8 @@ from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import is_transformed_by_torch
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.masks import Causal, Mask, is_json, mask_from_dict
-from cqs.masks.conversion import is_causal_bias
+from cqs.masks import Mask, is_json, mask_from_dict
+from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array
 
@@ -133,7 +133,8 @@ def attend(
     """
     scale, softcap = _as_float(scale), _as_float(softcap)
     are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
-    mask = _as_rule(mask, q, k) if are_tensors and is_causal_bias(mask) else mask
+    if are_tensors and is_causal_bias(mask):
+        mask = as_mask("mask", mask).bind((), 1, q.shape[-2], k.shape[-2])
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
@@ -166,14 +167,6 @@ def _as_float(x: Any) -> Any:
     if is_tracing and isinstance(x, torch.Tensor) and not may_have_derivative(x):
         return float(x)
     return float(x) if isinstance(x, (np.floating, np.ndarray)) and x.ndim == 0 else x
-
-
-def _as_rule(bias: Any, q: Array, k: Array) -> Any:
-    """Return the rule of a `CausalBias`, or the bias itself if it was made for another diagonal."""
-    if bias.variant.name != "LOWER_RIGHT":
-        return Causal()
-    offset = bias.seq_len_kv - bias.seq_len_q
-    return Causal(offset) if offset == k.shape[-2] - q.shape[-2] else bias
 
 
 def _is_differentiated(x: Array | None) -> bool:

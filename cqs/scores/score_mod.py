@@ -174,12 +174,12 @@ class OfTensors:
         torch.get_num_threads()  # applies `set_num_threads` to a new thread, whose products would else have other bits
         with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
             new: Array = self.calling.answer(self.function, (scores, *indices))
-        return new if is_tensor(scores) else like_scores(as_tensor(new).to(as_tensor(scores).dtype), scores)
+        return new if is_tensor(scores) else like_scores(new, scores)
 
 
 def like_scores(tensor: Array, scores: Array) -> Array:
-    """Return a tensor in main memory as an array of the library and device of the scores."""
-    array = np.asarray(tensor)
+    """Return a tensor in main memory as an array of the library, dtype and device of the scores."""
+    array = np.asarray(as_tensor(tensor).detach().to(as_tensor(scores).dtype))
     return array if isinstance(scores, np.ndarray) else namespace_of(q=scores).asarray(array, device=scores.device)
 
 
@@ -192,7 +192,7 @@ def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_
         new = score_mod(matrix, b, h, q_idx, k_idx)
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
     if is_tensor(new) and isinstance(scores, np.ndarray):  # as do operators of tensors
-        new = on_host(as_tensor(new).detach().to(getattr(import_module("torch"), scores.dtype.name)))
+        new = like_scores(new, scores)
     shape = tuple(getattr(new, "shape", ()))
     if shape != tuple(matrix.shape):
         rule, got = f"return scores of the shape it is given, {tuple(matrix.shape)}", shape or type(new)
