@@ -72,6 +72,7 @@ def test_run_replaces_only_with_force(cli: Run, qkv: Any, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("line", "words"),
     [
+        ("run s3://b/q.zarr k.npy v.npy -o out.npy", ["`Q` must be a path on this machine", "download it"]),
         ("run q.npy k.npy nope.npy -o out.npy", ["`V` must be a file that exists, got nope.npy"]),
         ("run q.npy k.npy -o out.npy", ["2 files"]),
         ("run q.npy -o out.npy", ["`q.npy`", "another kind of file"]),

@@ -13,6 +13,7 @@ import pytest
 
 import cqs
 from cqs.backend import HostDevice
+from cqs.backend.blas import _limits_one_thread
 from cqs.backend.threads import compute_threads
 from cqs.engines import LocalEngine
 
@@ -79,3 +80,8 @@ def test_work_that_no_thread_takes_is_not_kept(monkeypatch: pytest.MonkeyPatch) 
         del array
         gc.collect()
         assert is_there() is None
+
+
+def test_blis_is_asked_without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    move_to_browser(monkeypatch)
+    assert _limits_one_thread(SimpleNamespace(internal_api="blis", num_threads=2, set_num_threads=None))

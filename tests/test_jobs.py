@@ -240,14 +240,14 @@ def manifest(workers: int) -> Manifest:
     return Manifest({}, inputs, workers, "numpy", cqs.plan(*[(2, 700, 8)] * 3, workers=workers).cut)
 
 
-@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("of_links", [None, errno.EPERM, errno.EINVAL])
 def test_the_first_of_two_runs_says_what_the_job_is_of(
-    job: Path, has_links: bool, monkeypatch: pytest.MonkeyPatch
+    job: Path, of_links: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*args: Any) -> None:
-        raise OSError(errno.EPERM, "a file system without links")
+        raise OSError(of_links, "a file system without links")
 
-    if not has_links:
+    if of_links is not None:
         monkeypatch.setattr("os.link", refuse)
     directory, first = JobDirectory(job), manifest(7)
     assert directory.create(first) == first

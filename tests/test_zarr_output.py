@@ -193,3 +193,11 @@ def test_the_tables_of_a_high_level_of_zstandard_count() -> None:
     )
     usual, high = (layout_of(x, "out").write_bytes for x in arrays)
     assert high - usual == 16 << 20
+
+
+@pytest.mark.skipif(os.name == "nt", reason="links need privileges on Windows")
+def test_a_link_to_a_file_of_no_known_format_is_explained(tmp_path: Path) -> None:
+    x, link = np.ones((1, 9, 4), np.float32), tmp_path / "link.npy"
+    link.symlink_to(tmp_path / "plain")
+    with pytest.raises(cqs.errors.OptionError, match=r"link.npy, a link to .*plain; write .*plain.npy"):
+        cqs.attention(x, x, x, out=link)
