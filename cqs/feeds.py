@@ -29,7 +29,7 @@ class Feed(Protocol):
         """Return the requested queries, or keys and values as a `KeyChunk`."""
 
     def release(self, groups: Iterable[Loaded]) -> None:
-        """Note that these groups are no longer used."""
+        """Note that these groups are no longer used. Their memory may only be free once the iterable is used up."""
 
     def skip(self, task: int) -> None:
         """Note that nothing more will be taken for a task."""

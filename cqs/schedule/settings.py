@@ -16,7 +16,7 @@ __all__ = [
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
 DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
-_LEAST_BLOCK_BYTES = 1 << 10
+_LEAST_BLOCK_BYTES = 1 << 10  # so that a block has at least one row in every kernel
 
 
 @dataclass(frozen=True, slots=True)

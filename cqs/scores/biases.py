@@ -63,8 +63,8 @@ class ALiBi:
         try:
             if isinstance(slopes, str | Mapping | Set):
                 raise TypeError
-            # inside `jax.jit`, the elements of a known array would be traced
-            is_array = not isinstance(slopes, list | tuple) and is_of_jax(slopes)  # which `torch.compile` cannot trace
+            # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
+            is_array = not isinstance(slopes, list | tuple) and is_of_jax(slopes)
             numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
         except (TypeError, ValueError):
             raise OptionError.of(
