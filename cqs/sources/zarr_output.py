@@ -149,11 +149,14 @@ class ZarrOutput(OnDisk):
         """Write to one chunk, and wait for the request to end in any case.
 
         If Zarr is interrupted, or one of several chunks fails, its requests go on, and could spoil the next run.
-        It gets a copy: its threads let go of that later, and a view would keep a whole result alive beside the next.
+
+        Zarr's threads let go of a chunk later, and a view would keep a whole result alive beside the next. So they get
+        a copy. Zarr makes that itself of a part of a chunk, but not of the whole chunks in a part of a shard.
         """
+        is_passed_on = rows.shape == self.chunk or self.array.shards is not None
         try:
             with delayed_interrupts():
-                self.array.set_basic_selection(place, rows.astype(self.dtype))
+                self.array.set_basic_selection(place, rows.astype(self.dtype, copy=is_passed_on))
         except MemoryError:
             raise
         except Exception as error:
