@@ -171,3 +171,30 @@ def test_a_function_may_be_written_for_small_scores_only() -> None:
     x, table = torch.nn.functional.normalize(torch.randn(2, 40, 8), dim=-1).requires_grad_(), torch.randn(9)
     attention(x, x, x, score_mod=lambda score, *_: score + table[(4 * score + 4).long()]).sum().backward()
     assert x.grad.isfinite().all()
+
+
+LOOKUPS = {
+    "index": lambda table, h, bucket: table[bucket, h],
+    "index of what is computed": lambda table, h, bucket: (2 * table.T)[h][bucket],
+    "embedding": lambda table, h, bucket: torch.nn.functional.embedding(bucket, table)[..., h],
+    "take": lambda table, h, bucket: table.take(2 * bucket + h),
+    "index_select": lambda table, h, bucket: table[:, h].index_select(0, bucket.flatten()).view(bucket.shape),
+    "of one pair": lambda table, h, bucket: table[bucket].sum(),
+}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("name", LOOKUPS)
+def test_the_gradient_of_a_16_bit_table_keeps_its_digits(name: str, dtype: Any) -> None:
+    torch.manual_seed(0)
+    q, k, v, dout = torch.randn(4, 2, 300, 8, dtype=torch.float64)
+    table, tokens = (torch.randint(-8, 8, (9, 2)) / 4).double().requires_grad_(), torch.arange(300)
+    narrow, buckets = table.detach().to(dtype).requires_grad_(), (tokens[:, None] - tokens).clamp(-4, 4) + 4
+
+    def with_table(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score + LOOKUPS[name](narrow, h, buckets[i, j])
+
+    attention(q, k, v, score_mod=with_table).backward(dout)
+    bias = torch.stack([LOOKUPS[name](table, h, n) for h in range(2) for n in torch.arange(9)]).view(2, 9)[:, buckets]
+    ((q @ k.mT / 8**0.5 + bias).softmax(-1) @ v).backward(dout)
+    assert (narrow.grad - table.grad).norm() <= 2 * torch.finfo(dtype).eps * table.grad.norm()

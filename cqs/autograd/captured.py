@@ -31,6 +31,10 @@ _RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.d
     r"(rand(n|int)?(_like)?|randperm|random|bernoulli|binomial|cauchy|exponential|geometric|(log_)?normal|multinomial"
     r"|poisson|uniform|gumbel_softmax|_standard_gamma|_sample_dirichlet)_?"
 )
+_PLACES_OF_TABLES = {  # among the arguments of operations that look numbers up
+    torch.Tensor.__getitem__: 0, torch.Tensor.index_select: 0, torch.index_select: 0, torch.Tensor.take: 0,
+    torch.take: 0, torch.Tensor.gather: 0, torch.gather: 0, torch.embedding: 0, torch.nn.functional.embedding: 1,
+}  # fmt: skip
 
 
 class CapturingMod(Capturing):
@@ -220,4 +224,20 @@ class _Replacing(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
         replaced = tree_map_only(torch.Tensor, lambda x: self._replacements.get(id(x), x), (args, kwargs or {}))
-        return func(*replaced[0], **replaced[1])
+        return _with_wide_sums(func, list(replaced[0]), replaced[1])
+
+
+def _with_wide_sums(func: Any, args: list[Any], options: dict[str, Any]) -> Any:
+    """Run an operation. If it looks up a trained 16-bit table, the result is the same, but passes through float32.
+
+    Thousands of pairs may share an entry. PyTorch would add their gradients in 16 bits, which loses most digits.
+    """
+    place = _PLACES_OF_TABLES.get(func, len(args))
+    table = args[place] if place < len(args) else None
+    if table is None or not table.requires_grad or table.dtype not in (torch.float16, torch.bfloat16):
+        return func(*args, **options)
+    has_indices = len(tensors_in((args, options))) > 1  # else it is a view
+    if not has_indices or options.get("sparse") or options.get("max_norm") is not None:  # no sums; writes to the table
+        return func(*args, **options)
+    args[place] = table.float()
+    return func(*args, **options).to(table.dtype)
