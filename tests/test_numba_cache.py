@@ -100,3 +100,17 @@ def test_an_index_of_another_user_is_passed_over(
     assert _cached_function(tmp_path, monkeypatch)() == 7
     assert "(Permission denied)" in caplog.text
     assert "NUMBA_CACHE_DIR" in caplog.text
+
+
+@pytest.mark.parametrize(("suffix", "found"), [("nbc", (0x1234_5678).to_bytes(4, "little")), ("nbi", b"numba.core")])
+def test_a_file_with_a_changed_byte_is_replaced(
+    suffix: str, found: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(config, "CACHE_DIR", str(tmp_path))
+    functions = (compiled(int64(int64))(lambda x: x + 0x1234_5678) for _ in range(3))
+    next(functions)
+    [file] = tmp_path.glob(f"*/*.{suffix}")
+    content = bytearray(file.read_bytes())
+    content[content.index(found) if found in content else len(content) // 2] ^= 1  # ARM splits the constant
+    file.write_bytes(content)
+    assert [(f(0), len(f.stats.cache_hits)) for f in functions] == [(0x1234_5678, 0), (0x1234_5678, 1)]

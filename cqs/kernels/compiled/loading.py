@@ -2,16 +2,18 @@
 
 import hashlib
 import logging
+import pickle
+import zlib
 from contextlib import suppress
 from fnmatch import fnmatch
 from functools import cache, partial
 from importlib import resources
 from pathlib import Path
-from pickle import UnpicklingError
 
 from numba.core.caching import CompileResultCacheImpl, FunctionCache
 from numba.core.registry import cpu_target
 from numba.core.runtime import rtsys
+from numba.core.serialize import dumps
 
 from . import DTYPE
 
@@ -40,7 +42,7 @@ def _version():
 
 
 class _Files(CompileResultCacheImpl):
-    """Names of the files in the cache. Functions for float32 and float64 have the same source, line and name."""
+    """Names and contents of cached files. Functions for float32 and float64 have the same source, line and name."""
 
     @property
     def filename_base(self):
@@ -51,6 +53,16 @@ class _Files(CompileResultCacheImpl):
         """
         processor = hashlib.sha256(repr(cpu_target.target_context.codegen().magic_tuple()).encode()).hexdigest()[:8]
         return f"{super().filename_base}.{DTYPE}.{_version()}.{processor}"
+
+    def reduce(self, cres):
+        """Return what is saved of a compiled function, with a checksum."""
+        content = dumps(super().reduce(cres))
+        return content, zlib.crc32(content)
+
+    def rebuild(self, target_context, payload):
+        """Return a saved function, or None if it is damaged: its code could crash Python, or compute wrong numbers."""
+        content, checksum = payload
+        return super().rebuild(target_context, pickle.loads(content)) if zlib.crc32(content) == checksum else None
 
 
 class QuickCache(FunctionCache):
@@ -66,10 +78,11 @@ class QuickCache(FunctionCache):
         target_context.refresh = partial(rtsys.initialize, target_context)  # hides the method that imports
         try:
             return super().load_overload(sig, target_context)
-        except (EOFError, UnpicklingError):  # a file was cut short, as by a crash of the machine
-            self.flush()
-            return None
         except PermissionError:  # another user's file, in a shared folder; saving will say what to do
+            return None
+        except Exception:  # unpickling a damaged file raises errors of any type
+            with suppress(OSError):
+                self.flush()
             return None
         finally:
             vars(target_context).pop("refresh", None)  # loading may import a module that loads a function itself
