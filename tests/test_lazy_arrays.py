@@ -114,3 +114,12 @@ def test_a_zip_file_that_another_process_would_empty_is_not_sent(tmp_path: Path)
         k = SliceInput.of(da.from_array(zarr.create_array(store, data=X), name=False), "k")
         with pytest.raises(SourceError, match="a ZIP file that is being created"):
             pickle.dumps(k)
+
+
+@pytest.mark.parametrize("way", ["xarray", "Dask in xarray"])
+def test_an_output_that_xarray_would_not_write_to_its_file_is_refused(way: str, group: Path) -> None:
+    out = WAYS[way](group)
+    with pytest.raises(OptionError, match=r"`out` must be writable in place, got a lazy DataArray.*out.load\(\)"):
+        cqs.attention(X, X, X, out=out)
+    cqs.attention(X, X, X, out=out.load(), workers=7)
+    np.testing.assert_array_equal(out, cqs.attention(X, X, X, workers=7))

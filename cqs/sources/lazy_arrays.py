@@ -11,10 +11,10 @@ from typing import Any, Self
 
 import numpy as np
 
-from cqs.errors import SourceError
+from cqs.errors import OptionError, SourceError
 from cqs.sources.zarr_stores import current_of, is_outdated, is_zarr, refuse_absent, refuse_incomplete, to_send
 
-__all__ = ["Stores", "sources_of"]
+__all__ = ["Stores", "refuse_lazy_output", "sources_of"]
 
 _INSIDE_XARRAY = ("_variable", "_data", "array", "_array")  # attributes that lead from a DataArray to what it reads
 _AT_ONCE = 16  # requests for metadata
@@ -29,6 +29,14 @@ def sources_of(array: Any) -> list[Any]:
         # a layer that is not materialised may stand for millions of tasks, which all get the same arguments
         held += layer.values() if layer.is_materialized() else getattr(layer, "indices", ())
     return [*{id(x): x for x in map(_unwrapped, _arrays_in(held)) if x is not array}.values()]
+
+
+def refuse_lazy_output(out: Any) -> None:
+    """Raise an `OptionError` for an array of xarray that is not in memory. It would be written to a copy there."""
+    if type(out).__module__.startswith("xarray.") and not getattr(out, "_in_memory", True):
+        got = f"a lazy {type(out).__name__}, which xarray would copy into memory, and not write to its file"
+        remedy = "give the array of Zarr or h5py itself, or `out.load()` for a result in memory"
+        raise OptionError.of("out", "be writable in place", got, remedy)
 
 
 def _arrays_in(held: Any) -> Iterator[Any]:

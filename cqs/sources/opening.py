@@ -16,6 +16,7 @@ from cqs.errors import BackendError, OptionError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
 from cqs.sources.files import output_path, refuse_pipe, refuse_url, unfinished_of
+from cqs.sources.lazy_arrays import refuse_lazy_output
 from cqs.sources.npy import NpyInput
 from cqs.sources.npy_output import NpyOutput
 from cqs.sources.output import Output, check_output
@@ -173,6 +174,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
     except BackendError:
         if not is_sliceable(out) or isinstance(out, np.ndarray):
             raise
+        refuse_lazy_output(out)
         slice_output = SliceOutput(out)
         target = _written(slice_output, problem, source, slice_output.begin)
         if (first := slice_output.first) is not None:  # it may wrap an array, as xarray does
