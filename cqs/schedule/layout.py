@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from cqs.caching import lazy_property
 from cqs.masks import Causal, Mask
+from cqs.masks.runs import merged
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule.balance import balanced_owners
@@ -109,9 +110,9 @@ def _visible_pairs(mask: Mask, groups: Sequence[Group]) -> npt.NDArray[np.int64]
     """Count the visible pairs of each tile. Tiles out of the mask's reach are skipped."""
     starts, pairs = [g.start for g in groups], np.zeros((len(groups), len(groups)), dtype=np.int64)
     for g in groups:
-        for part in mask.reach(g.tokens, range(groups[-1].stop)):
-            for h in groups[bisect_right(starts, part.start) - 1 : bisect_left(starts, part.stop)]:
-                pairs[g.index, h.index] = mask.count(g.tokens, h.tokens)
+        reached = mask.reach(g.tokens, range(groups[-1].stop))  # a tile may hold many of these runs
+        for met in merged([range(bisect_right(starts, x.start) - 1, bisect_left(starts, x.stop)) for x in reached]):
+            pairs[g.index, met] = [mask.count(g.tokens, groups[h].tokens) for h in met]
     return pairs
 
 
