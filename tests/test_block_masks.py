@@ -18,7 +18,7 @@ from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
 from cqs.kernels import KERNELS, Region
 from cqs.kernels.blocks import row_blocks
 from cqs.kernels.numba.steps import least_rows, tables_of_steps
-from cqs.masks import Blocks, Causal, KeyLengths, Mask, NoMask, Ranges, Sinks, SlidingWindow
+from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, NoMask, Ranges, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -92,7 +92,8 @@ def test_large_blocks_are_exact_in_float32_for_any_number_of_workers(kernel: str
         (Blocks(np.eye(8, dtype=bool), 50) & Causal() & ~Blocks(np.eye(4, dtype=bool), 100), True),
         (Blocks(np.eye(8, dtype=bool), 50) | Causal(), True),
         ((Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70, 70)) & Causal(), True),
-        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20), False),
+        (Blocks(np.eye(8, dtype=bool), 50) | Documents([200, 200]) | Sinks(20), True),
+        (Blocks(np.eye(8, dtype=bool), 50) | Ranges(np.full(400, 70), 99) | Sinks(20), False),
         (Causal(), False),
     ],
     ids=str,
@@ -171,8 +172,13 @@ def test_blocks_with_many_bounds_are_exact_in_several_tables(monkeypatch: pytest
 def test_small_blocks_of_rows_are_joined_if_they_cannot_be_analysed_together() -> None:
     blocks, window = Blocks(np.eye(8, dtype=bool), 8), SlidingWindow(9)
     masks = blocks & window, blocks | window, blocks | window | Sinks(2), blocks & window | Sinks(2)
-    masks += blocks & (window | Sinks(2)), ~(blocks | window)
-    assert [least_rows(Region((range(64),), (range(64),), mask)) for mask in masks] == [1, 1, 64, 64, 64, 64]
+    masks += blocks & (window | Sinks(2)), ~(blocks | window), blocks | window | Ranges(0, 2)
+    assert [least_rows(Region.whole(64, 64, mask)) for mask in masks] == [1, 1, 1, 1, 1, 1, 64]
+
+
+def test_single_rows_are_joined_if_they_share_many_keys_outside_their_blocks() -> None:
+    blocks = Blocks(np.eye(64, dtype=bool), 1)
+    assert [least_rows(Region.whole(64, 64, blocks | rule)) for rule in (SlidingWindow(3), Causal())] == [1, 64]
 
 
 def test_a_job_resumes_with_the_same_layout_only(tmp_path: Path) -> None:

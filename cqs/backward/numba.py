@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import prod
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -21,7 +21,7 @@ from cqs.backward.heads import differentiate_heads, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
-from cqs.kernels.blocks import row_blocks
+from cqs.kernels.blocks import grouped_rows, row_blocks
 from cqs.kernels.numba.heads import Variation
 from cqs.kernels.numba.kernel import can_scale, factors
 from cqs.kernels.numba.modules import compiled
@@ -199,14 +199,7 @@ class Call:
 
     def _summed(self, blocks: Sequence[range], heads: Integers) -> Iterator[list[range]]:
         """Yield groups of blocks whose sums are accumulated together."""
-        together: list[range] = []
-        most = MOST_SUMMED // int(heads[:, 3].max())
-        for rows in blocks:
-            if together and sum(map(len, together)) + len(rows) > most:
-                yield together
-                together = []
-            together.append(rows)
-        yield together
+        return grouped_rows(blocks, MOST_SUMMED // int(heads[:, 3].max()))
 
     @lazy_property
     def tables(self) -> BlockTables:
@@ -252,40 +245,38 @@ class Call:
     def run(self, share: list[Part], work: Workspace) -> None:
         """Compute the parts of a share in the buffers of one thread."""
         for part in share:
-            table = self._only_table(part)
-            if table is not None:  # all heads at once
-                self._run_steps(part, part.heads, [table], work)
-                del table  # so that `_only_table` can free it
-                continue
-            for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
-                self._run_steps(part, part.heads[n : n + 1], self._steps(part.blocks, 1), work)
+            self._run_part(part, work)
+
+    def _run_part(self, part: Part, work: Workspace) -> None:
+        """Compute a part in steps that are each limited to the work between two checks whether to stop."""
+        only, most_keys = self._only_table(part.blocks), self.tables.most_keys
+        if only is not None and only.n_keys.sum() * len(part.heads) <= most_keys:  # all heads at once
+            self._run_steps(part, part.heads, [only], work)
+            return
+        for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
+            tables = self._tables_of(part.blocks) if only is None else [only]
+            steps = (step for table in tables for step in table.split(most_keys))
+            self._run_steps(part, part.heads[n : n + 1], steps, work)
 
     @lazy_property
-    def _last_table(self) -> dict[tuple[object, ...], Tables | None]:
+    def _last_table(self) -> dict[tuple[range, ...], Tables | None]:
         """Holds the last answer of `_only_table`, which the parts of other heads ask for again."""
         return {}
 
-    def _only_table(self, part: Part) -> Tables | None:
-        """Return the table of a part, or None if it needs several. Threads share tables, and only read them."""
-        key = len(part.heads), *part.blocks
+    def _only_table(self, blocks: Sequence[range]) -> Tables | None:
+        """Return the table of some blocks, or None if they need several. Threads share tables, and only read them."""
+        key = tuple(blocks)
         with suppress(KeyError):
             return self._last_table[key]
         self._last_table.clear()
-        steps = self._steps(part.blocks, len(part.heads))
-        first = next(steps)
-        table = self._last_table[key] = first if next(steps, None) is None else None
+        first = next(self.tables.of(blocks))
+        is_all = not isinstance(first, range) and len(first.blocks) == len(blocks)
+        table = self._last_table[key] = cast(Tables, first) if is_all else None
         return table
 
-    def _steps(self, blocks: Sequence[range], n_items: int) -> Iterator[Tables]:
-        """Yield the tables of some blocks, each limited to the work between two checks for `n_items` items."""
-        n_keys, most_keys = self.starts[-1], MOST_WORK // (self._work_of_a_key * n_items)
-        if n_keys * len(blocks) > most_keys:  # a mask may hide most of them
-            rows = range(blocks[0].start, blocks[-1].stop)
-            n_keys = sum(map(len, self.variation.tabled.seen(rows, may_evaluate=False)))
-        most = max(most_keys // max(n_keys, 1), 1)
-        for first in range(0, len(blocks), most):
-            for table in self.tables.of(blocks[first : first + most]):
-                yield from self.tables.steps(table) if isinstance(table, range) else [table]
+    def _tables_of(self, blocks: Sequence[range]) -> Iterator[Tables]:
+        for table in self.tables.of(blocks):
+            yield from self.tables.steps(table) if isinstance(table, range) else [table]
 
     def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> None:
         """Compute some heads of a part, step by step."""

@@ -5,7 +5,7 @@ as much as one with a few hundred. Columns that no row sees are skipped.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from math import prod
 
@@ -14,7 +14,7 @@ from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.task import even_cuts
 
-__all__ = ["column_blocks", "columns_seen", "in_chunks", "row_blocks", "shape_of_call", "split_scale"]
+__all__ = ["column_blocks", "columns_seen", "grouped_rows", "in_chunks", "row_blocks", "shape_of_call", "split_scale"]
 
 
 def split_scale(scale: float) -> tuple[float, float]:
@@ -77,6 +77,20 @@ def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> li
             if row - cuts[-1] >= least:
                 cuts.append(row)
     return [range(*pair) for pair in pairwise([*cuts, rows.stop])]
+
+
+def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator[list[range]]:
+    """Yield consecutive blocks with at most `most` rows together, or single ones. Each counts as `extra` rows more."""
+    together: list[range] = []
+    n_rows = 0
+    for rows in blocks:
+        n_rows += len(rows) + extra
+        if together and n_rows > most:
+            yield together
+            together, n_rows = [], len(rows) + extra
+        together.append(rows)
+    if together:
+        yield together
 
 
 def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:

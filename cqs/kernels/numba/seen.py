@@ -7,10 +7,12 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from cqs.kernels.blocks import columns_seen, in_chunks
+from cqs.backend.threads import raise_if_stopped
+from cqs.caching import lazy_property
+from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
-from cqs.kernels.numba.steps import segments_of_step, tables_of_steps
+from cqs.kernels.numba.steps import sizes_of_step, tables_of_steps
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
@@ -100,34 +102,32 @@ class BlockTables:
         """Number of rows that may be analysed together."""
         return max(self.most_bytes // (SPAN_BYTES * max(len(self.sizes), 1)), 1)
 
+    @lazy_property
+    def _sizes_of_step(self) -> tuple[int, int] | None:
+        return sizes_of_step(self.region)
+
     def in_groups(self, blocks: Sequence[range]) -> Iterator[list[range]]:
         """Yield consecutive blocks with as many rows as the mask can be asked about at a time."""
-        together: list[range] = []
-        n_rows, most = 0, self._most_rows
-        n_segments = segments_of_step(self.region)  # each takes as much memory as a row
-        for rows in blocks:
-            n_rows += len(rows) + n_segments
-            if together and n_rows > most:
-                yield together
-                together, n_rows = [], len(rows) + n_segments
-            together.append(rows)
-        if together:
-            yield together
+        if self._sizes_of_step is None:
+            return grouped_rows(blocks, self._most_rows)
+        n_pieces, n_spans = self._sizes_of_step  # a piece takes as much memory as a row
+        return grouped_rows(blocks, self.most_bytes // (SPAN_BYTES * n_spans), n_pieces)
 
     def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
         """Do what `of` does, by asking the mask about the rows."""
         for together in self.in_groups(blocks):
-            yield from self._of_some(together)
+            tables = tables_of_steps(self.region, self.sizes, together, self.most_keys, self.most_bytes)
+            yield from self._by_runs(together) if tables is None else tables
+            del tables  # before the next are made
 
-    def _of_some(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
-        tables = tables_of_steps(self.region, self.sizes, blocks, self.most_keys, self.most_bytes)
-        if tables is not None:
-            yield from tables
-            return
-        table = table_of_spans(self.region, self.sizes, blocks, self.most_keys)
-        if table is None and not self.region.mask.has_edges and self._is_small:
-            table = table_of_pairs(self.region, [self.region.mask], blocks, MOST_PAIRS)
-        yield from [table] if table is not None else self._one_by_one(blocks)
+    def _by_runs(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
+        """Do what `of` does, by asking what each row sees of each run of keys."""
+        for together in grouped_rows(blocks, self._most_rows):
+            table = table_of_spans(self.region, self.sizes, together, self.most_keys)
+            if table is None and not self.region.mask.has_edges and self._is_small:
+                table = table_of_pairs(self.region, [self.region.mask], together, MOST_PAIRS)
+            yield from [table] if table is not None else self._one_by_one(together)
+            del table
 
     @property
     def takes_all_keys(self) -> bool:
@@ -148,6 +148,7 @@ class BlockTables:
         together: list[tuple[range, list[_Piece]]] = []
         n_bytes = 0
         for rows in blocks:
+            raise_if_stopped()  # a table of a slow function may take long
             step, is_all = next(self._steps(rows))
             step_bytes = sum(piece.n_bytes for piece in step)
             if together and (not is_all or n_bytes + step_bytes > self.most_bytes):

@@ -1,29 +1,35 @@
 """Tables of blocks of rows under a block-sparse mask, alone or combined as in `(Blocks(...) | window) & Causal()`.
 
 All rows of a block see the same blocks of keys, which are looked up for one of them. Inside and outside of those, the
-rest of the mask leaves each row one contiguous span; see `cqs.masks.cases`. So all blocks are analysed at once, however
-many runs of keys they see.
+rest of the mask leaves each row a few spans; see `cqs.masks.cases`. So all blocks are analysed at once, however many
+runs of keys they see. A mask of several spans without blocks, such as `window | sinks`, is inside everywhere.
+
+The n-th spans of all rows under one case form a *layer*, and each layer has pieces of its own. Pieces of two layers may
+share keys, but no row sees a key in both.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from cqs.kernels.numba.tables import BOUNDED, Tables
+from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
+from cqs.masks import Mask, NoMask
 from cqs.masks.algebra import cases_of
 from cqs.masks.cases import Cases
+from cqs.masks.spans import all_spans, most_spans
 from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
 
-__all__ = ["least_rows", "segments_of_step", "tables_of_steps"]
+__all__ = ["least_rows", "sizes_of_step", "tables_of_steps"]
 
 _FAR = np.iinfo(np.int64).max
-_OUTSIDE, _INSIDE = 0, 1  # indices of the cases
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
+_FEW_OUTSIDE = 1 / 8  # share of all pairs up to which even single rows are faster
 
 
 def least_rows(region: Region) -> int:
@@ -35,14 +41,30 @@ def least_rows(region: Region) -> int:
     if cases is None:
         return LEAST_STEP
     step = cases.blocks.query_step
-    is_fast = all(case.has_spans for case in cases.shown) and (cases.outside is None or step >= _LEAST_STEP_OF_UNIONS)
-    return 1 if is_fast or step >= LEAST_STEP else LEAST_STEP
+    if step >= LEAST_STEP:
+        return 1
+    if not all(map(most_spans, cases.shown)):
+        return LEAST_STEP
+    is_fast = cases.outside is None or step >= _LEAST_STEP_OF_UNIONS or _shows_few(cases.outside, region)
+    return 1 if is_fast else LEAST_STEP
 
 
-def segments_of_step(region: Region) -> int:
-    """Return the most segments of keys that `tables_of_steps` analyses for a block of rows; 0 without blocks."""
-    cases = cases_of(region.mask)
-    return cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + 1 if cases else 0
+def _shows_few(mask: Mask, region: Region) -> bool:
+    n_seen = sum(mask.count(queries, keys) for queries in region.queries for keys in region.keys)
+    return n_seen <= _FEW_OUTSIDE * prod(mask.lead) * region.n_rows * region.n_columns
+
+
+def sizes_of_step(region: Region) -> tuple[int, int] | None:
+    """Return the most pieces of a block in a layer, and layers of a case. None if `tables_of_steps` does not apply."""
+    cases = _cases(region.mask)
+    if cases is None:
+        return None
+    n_edges = cases.blocks.edges(np.zeros(1, np.int64)).shape[1]
+    return n_edges + len(region.keys), max(1, *map(most_spans, cases.shown))
+
+
+def _cases(mask: Mask) -> Cases | None:
+    return cases_of(mask) or (Cases(NoMask(), mask, None) if most_spans(mask) > 1 else None)
 
 
 def tables_of_steps(
@@ -50,38 +72,42 @@ def tables_of_steps(
 ) -> Iterator[Tables] | None:
     """Return the tables of what blocks of rows see, each with at most `most_bytes` of bounds.
 
-    Returns None if the mask is not block-sparse, or one of its cases has no spans. The same if a block of rows crosses
-    the end of a block of the mask, sees more than `most_keys` keys or needs more than `most_bytes`, or if the runs of
-    keys are not the chunks, whose sizes are `sizes`, or are not in the order of their tokens.
+    Returns None if the mask has neither blocks nor several spans, or a case does not know `all_spans`. The same if the
+    rows of a block may differ in their blocks of the mask or in what the task owns, see more than `most_keys` keys or
+    need more than `most_bytes`, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
+    order of their tokens.
     """
-    cases = cases_of(region.mask)
+    cases = _cases(region.mask)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
         return None
     if any(one.stop > other.start for one, other in pairwise(region.keys)):
         return None
     ends = np.array([(rows.start, rows.stop) for rows in blocks], np.int64)
     runs, tokens = (of(ends - np.array([0, 1])) for of in (region.runs_of, region.tokens_of))
-    if np.any(np.diff(runs)) or np.any(np.diff(tokens // cases.blocks.query_step)):
+    step = cases.blocks.query_step
+    if ((step or region.foreign) and np.any(np.diff(runs))) or (step and np.any(np.diff(tokens // step))):
         return None
     heights = ends[:, 1] - ends[:, 0]
     places = np.cumsum(heights) - heights
     starts, n_keys = region.key_starts
     hull = range(int(starts.min()), int((starts + n_keys).max()))
-    spans = _spans(cases, region.tokens_of(np.arange(heights.sum()) + np.repeat(ends[:, 0] - places, heights)), hull)
-    if spans is None:
+    layers = _layers(cases, region.tokens_of(np.arange(heights.sum()) + np.repeat(ends[:, 0] - places, heights)), hull)
+    if layers is None:
         return None
-    pieces = _pieces(region, runs[:, 0], cases.blocks.segments_of(tokens[:, 0], hull), *_hulls(spans, places))
+    spans, are_inside = layers
+    some, every = _hulls(spans, places)
+    pieces = _pieces(region, runs[:, 0], _met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some), every)
     n_bytes = 2 * np.int32().itemsize * heights * np.bincount(pieces.block[pieces.is_bounded], minlength=len(blocks))
     if np.bincount(pieces.block, pieces.last - pieces.first).max(initial=0) > most_keys or n_bytes.max() > most_bytes:
         return None
-    return map(_Seen(region, ends, places, spans, pieces).table, _groups(n_bytes, most_bytes))
+    return map(_Seen(region, ends, places, spans, pieces).table, groups_up_to(n_bytes, most_bytes))
 
 
 class _Pieces(NamedTuple):
     """Runs of keys that blocks of rows see, in the order of the blocks: an array for each of their properties."""
 
     block: Integers
-    case: Integers
+    layer: Integers
     chunk: Integers
     first: Integers  # token
     last: Integers  # the token after the last
@@ -102,11 +128,11 @@ class _Seen:
         """Return the table of some of the blocks."""
         cuts = np.searchsorted(self.pieces.block, np.arange(blocks.start, blocks.stop + 1))
         some: list[Any] = [column[cuts[0] : cuts[-1]] for column in self.pieces]
-        block, case, chunk, first, last, is_bounded = some
+        block, layer, chunk, first, last, is_bounded = some
         heights = self.ends[block, 1] - self.ends[block, 0]
         n_bounds = 2 * heights * is_bounded
         at, bounds = (np.cumsum(n_bounds) - n_bounds) * is_bounded, np.empty(n_bounds.sum(), np.int32)
-        bounded = (column[is_bounded] for column in (at, case, self.places[block], heights, first, last))
+        bounded = (column[is_bounded] for column in (at, layer, self.places[block], heights, first, last))
         for to, n, place, height, start, stop in zip(*bounded, strict=True):
             bounds[to : to + 2 * height] = (self.spans[:, n, place : place + height].clip(start, stop) - start).ravel()
         in_chunk, token = first - self.region.key_starts[0][chunk], first * (self.region.scores is not None)
@@ -120,28 +146,19 @@ class _Seen:
         )
 
 
-def _groups(sizes: Integers, most: int) -> Iterator[range]:
-    """Yield consecutive indices whose sizes sum to at most `most`, which no single size exceeds."""
-    sums, start = np.cumsum(sizes), 0
-    while start < len(sizes):
-        stop = int(np.searchsorted(sums, sums[start] - sizes[start] + most, side="right"))
-        yield range(start, stop)
-        start = stop
-
-
-def _spans(cases: Cases, queries: Integers, cols: range) -> Integers | None:
-    """Return the `spans` under each case, `(2, cases, queries)`, or None if there are none under one of them."""
-    spans = np.zeros((2, 2, len(queries)), np.int64)
-    for n, case in ((_OUTSIDE, cases.outside), (_INSIDE, cases.inside)):
-        if case is not None:
-            if (of_case := case.spans(queries, cols)) is None:
-                return None
-            spans[:, n] = of_case
-    return spans
+def _layers(cases: Cases, queries: Integers, cols: range) -> tuple[Integers, list[bool]] | None:
+    """Return `all_spans` under both cases, `(2, layers, queries)`, and which layers are inside. None if unknown."""
+    of_cases, are_inside = [], []
+    for case, is_inside in zip(cases.shown, (True, False), strict=False):
+        if (spans := all_spans(case, queries, cols)) is None:
+            return None
+        of_cases.append(spans)
+        are_inside += [is_inside] * spans.shape[1]
+    return np.concatenate(of_cases, axis=1), are_inside
 
 
 def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
-    """Return the keys that some row of each block sees, and those that every row sees, `(2, cases, blocks)` each.
+    """Return the keys that some row of each block sees, and those that every row sees, `(2, layers, blocks)` each.
 
     These are the first key and the one after the last. `places` are the positions of the blocks' first rows.
     """
@@ -151,20 +168,29 @@ def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
     return some, np.stack([np.maximum.reduceat(first, places, 1), np.minimum.reduceat(last, places, 1)])
 
 
-def _pieces(
-    region: Region, runs: Integers, segments: tuple[Integers, Integers, Booleans], some: Integers, every: Integers
-) -> _Pieces:
-    """Return the runs of keys that blocks of rows see.
+def _met(
+    segments: tuple[Integers, Integers, Booleans], are_inside: list[bool], some: Integers
+) -> tuple[Integers, Integers, Integers, Integers]:
+    """Return block, layer, start and stop of each part of a segment that a layer meets, in the order of segments.
 
-    `runs` are the runs of queries that the blocks belong to, and `segments` the keys that are inside or outside for all
-    rows of a block alike. `some` and `every` are the `_hulls`.
+    `segments` are the keys that are inside or outside for all rows of a block alike, `(blocks, segments)`. `some` is
+    the first of the `_hulls`.
     """
     starts, stops, is_inside = segments
-    starts = np.maximum(starts, np.where(is_inside, some[0, _INSIDE, :, None], some[0, _OUTSIDE, :, None]))
-    stops = np.minimum(stops, np.where(is_inside, some[1, _INSIDE, :, None], some[1, _OUTSIDE, :, None]))
-    is_seen = starts < stops
-    blocks, cases = np.nonzero(is_seen)[0], np.where(is_inside[is_seen], np.int8(_INSIDE), np.int8(_OUTSIDE))
-    starts, stops = starts[is_seen], stops[is_seen]
+    first, last = some[..., None]  # (layers, blocks, 1)
+    is_met = (is_inside == np.reshape(are_inside, (-1, 1, 1))) & (starts < stops) & (starts < last) & (first < stops)
+    block, segment, layer = np.nonzero(is_met.transpose(1, 2, 0))
+    starts = np.maximum(starts[block, segment], first[layer, block, 0])
+    stops = np.minimum(stops[block, segment], last[layer, block, 0])
+    return block.astype(np.int32), layer.astype(np.int8), starts, stops
+
+
+def _pieces(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> _Pieces:
+    """Cut what `_met` returns at the ends of chunks, and leave out what other tasks own.
+
+    `runs` are the runs of queries that the blocks belong to. `every` is the second of the `_hulls`.
+    """
+    blocks, layers, starts, stops = met
     of_chunks, n_keys = region.key_starts
     ends = of_chunks + n_keys
     first_chunks = np.searchsorted(ends, starts, side="right")
@@ -173,6 +199,6 @@ def _pieces(
     chunks = np.arange(len(segment)) + (first_chunks + n_chunks - np.cumsum(n_chunks))[segment]
     first, last = np.maximum(starts[segment], of_chunks[chunks]), np.minimum(stops[segment], ends[chunks])
     is_piece = (first < last) & region.owned[runs[blocks[segment]], chunks]
-    block, case, first, last = blocks[segment[is_piece]], cases[segment[is_piece]], first[is_piece], last[is_piece]
-    is_bounded = (first < every[0, case, block]) | (last > every[1, case, block])
-    return _Pieces(block, case, chunks[is_piece], first, last, is_bounded)
+    block, layer, first, last = blocks[segment[is_piece]], layers[segment[is_piece]], first[is_piece], last[is_piece]
+    is_bounded = (first < every[0, layer, block]) | (last > every[1, layer, block])
+    return _Pieces(block, layer, chunks[is_piece], first, last, is_bounded)

@@ -1,6 +1,6 @@
 """Integer arrays that the compiled kernel takes: where arrays are in memory, and which keys the rows of blocks see."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from math import prod
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ __all__ = [
     "FLOAT64",
     "KINDS",
     "Tables",
+    "groups_up_to",
     "heads_together",
     "places",
     "places_of_keys",
@@ -116,3 +117,28 @@ class Tables(NamedTuple):
         (self.blocks[:, 1] - self.blocks[:, 0]).cumsum(out=rows_before[1:])
         n_rows: Integers = rows_before[runs[:, 1]] - rows_before[runs[:, 0]]
         return n_rows
+
+    @property
+    def n_keys(self) -> Integers:
+        """Number of keys that are computed for each block, `(n,)`."""
+        keys_before = np.concatenate([[0], self.pieces[:, 2].cumsum()])
+        n_keys: Integers = keys_before[self.blocks[:, 3]] - keys_before[self.blocks[:, 2]]
+        return n_keys
+
+    def split(self, most_keys: int) -> Iterator["Tables"]:
+        """Yield views with consecutive blocks whose `n_keys` sum to at most `most_keys`, or with a single block."""
+        for some in groups_up_to(self.n_keys, most_keys):
+            yield self._replace(blocks=self.blocks[some.start : some.stop])
+
+
+def groups_up_to(sizes: Integers, most: int) -> Iterator[range]:
+    """Yield consecutive indices whose sizes sum to at most `most`. A larger size is a group of its own.
+
+    >>> list(groups_up_to(np.array([2, 3, 9, 1]), 5))
+    [range(0, 2), range(2, 3), range(3, 4)]
+    """
+    sums, start = sizes.cumsum(), 0
+    while start < len(sizes):
+        stop = max(int(sums.searchsorted(sums[start] - sizes[start] + most, side="right")), start + 1)
+        yield range(start, stop)
+        start = stop
