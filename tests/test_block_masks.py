@@ -93,7 +93,7 @@ def test_large_blocks_are_exact_in_float32_for_any_number_of_workers(kernel: str
         (Blocks(np.eye(8, dtype=bool), 50) | Causal(), True),
         ((Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70, 70)) & Causal(), True),
         (Blocks(np.eye(8, dtype=bool), 50) | Documents([200, 200]) | Sinks(20), True),
-        (Blocks(np.eye(8, dtype=bool), 50) | Ranges(np.full(400, 70), 99) | Sinks(20), False),
+        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20) | Sinks(9) | Sinks(8) | Sinks(7), False),
         (Causal(), False),
     ],
     ids=str,
@@ -172,7 +172,7 @@ def test_blocks_with_many_bounds_are_exact_in_several_tables(monkeypatch: pytest
 def test_small_blocks_of_rows_are_joined_if_they_cannot_be_analysed_together() -> None:
     blocks, window = Blocks(np.eye(8, dtype=bool), 8), SlidingWindow(9)
     masks = blocks & window, blocks | window, blocks | window | Sinks(2), blocks & window | Sinks(2)
-    masks += blocks & (window | Sinks(2)), ~(blocks | window), blocks | window | Ranges(0, 2)
+    masks += blocks & (window | Sinks(2)), ~(blocks | window), blocks & window | ~blocks & Sinks(2)
     assert [least_rows(Region.whole(64, 64, mask)) for mask in masks] == [1, 1, 1, 1, 1, 1, 64]
 
 

@@ -45,7 +45,9 @@ def test_spans_begin_and_end_where_visibility_changes(mask: Mask, first: int, n:
 
 def test_spans_of_arrays_and_many_spans_are_not_joined_into_layers() -> None:
     assert most_spans(STREAMING | STREAMING) == 4
-    assert most_spans(~(STREAMING | STREAMING)) == most_spans(Ranges(0, 5) | SlidingWindow(9)) == 0
+    assert most_spans(~(STREAMING | STREAMING)) == 0
+    mask = (Ranges(0, 5) | SlidingWindow(9)).bind((), 1, N, N)
+    assert tables_of_steps(Region.whole(N, N, mask), [N], [range(N)], 10**6, 1 << 15) is None
 
 
 def times_computed(region: Region, table: Tables) -> np.ndarray:
@@ -60,7 +62,7 @@ def times_computed(region: Region, table: Tables) -> np.ndarray:
 
 
 @given(rule=rules, join=st.sampled_from([and_, or_, lambda _, rule: rule]), height=st.sampled_from([1, 7, 64]))
-@example(rule=STREAMING, join=or_, height=7)
+@example(rule=STREAMING | Ranges(0, N * (np.arange(N) % 50 == 0)), join=or_, height=7)  # with global queries
 def test_tables_show_each_visible_pair_of_the_task_once(rule: Mask, join: Any, height: int) -> None:
     mask = join(sparse(N, (height, 11), 0.4), rule).bind((), 1, N, N)
     region = Region((range(90), range(90, N)), (range(50), range(70, N)), mask, frozenset({(0, 1)}))

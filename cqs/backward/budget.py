@@ -6,7 +6,14 @@ from math import prod
 from cqs.backward.candidate import GradientCandidate
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import BACKWARD_SHARES, MERGE_BLOCK, backward_bytes, blockwise_block, mask_bytes
+from cqs.schedule.scratch import (
+    BACKWARD_SHARES,
+    MERGE_BLOCK,
+    backward_bytes,
+    backward_table_bytes,
+    blockwise_block,
+    mask_bytes,
+)
 from cqs.schedule.settings import block_steps, largest_block
 from cqs.second_pass.budget import SLOWDOWNS
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
@@ -17,6 +24,7 @@ __all__ = ["BackwardCandidate"]
 _BLOCKS, _CHANGES = 4, 5  # blocks of scores that array code holds, and how many more if scores are changed
 _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
+_TABLES = 8  # tables of a thread, and temporary arrays of their size
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -120,7 +128,8 @@ class BackwardCandidate(GradientCandidate):
         mask = mask_bytes(call, rows) + _MASK_BLOCKS * rows * columns * call.is_masked
         if not self._is_compiled:
             return array + mask
-        tables = self.grain.block_bytes + 2 * call.n_keys * call.is_evaluated
+        table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
+        tables = _TABLES * table + 2 * call.n_keys * call.is_evaluated
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property

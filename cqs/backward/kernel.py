@@ -20,7 +20,7 @@ All of these are sums over pairs. So the contribution of some queries, given the
 computed on its own, and contributions can be added in any order.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from cqs.backend.arrays import namespace_of
@@ -30,7 +30,6 @@ from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.task import even_cuts
 from cqs.scores import Relative
 from cqs.scores.score_mod_gradients import VJP
 from cqs.types import Array, Booleans, DType, Namespace
@@ -107,7 +106,8 @@ def differentiate(
     lse_of_rows = unseeing(xp, rows.lse)
     most_rows, most_columns = blockwise_block(block_bytes)
     arrays = Blocks(xp, space or Workspace())
-    for block in _cuts([range(n_rows)] if blocks is None else blocks, most_rows):
+    blocks = [range(n_rows)] if blocks is None else blocks
+    for block in (part for some in blocks for part in arrays.rows(region, some, most_rows)):
         raise_if_stopped()
         window = slice(block.start, block.stop)
         q, dout = (xp.astype(x[window, :], dtype, copy=False) for x in (rows.q, rows.dout))
@@ -144,11 +144,6 @@ def differentiate(
             add_at(arrays.weighted("dv", weights.T, dout, lambda: sees().T), places, [g.v for g in gradients])
         advance(len(block))
     return dq
-
-
-def _cuts(blocks: Sequence[range], most: int) -> Iterator[range]:
-    """Cut blocks of rows into parts of at most `most` rows."""
-    return (rows[cut.start : cut.stop] for rows in blocks for cut in even_cuts(len(rows), most))
 
 
 def slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:

@@ -31,7 +31,14 @@ from cqs.kernels.numba.steps import least_rows
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import BACKWARD_LANES, BACKWARD_SHARES, LONGEST_VECTOR, MOST_NUMBA_KEYS, PAGE_KEYS
+from cqs.schedule.scratch import (
+    BACKWARD_LANES,
+    BACKWARD_SHARES,
+    LONGEST_VECTOR,
+    MOST_NUMBA_KEYS,
+    PAGE_KEYS,
+    backward_table_bytes,
+)
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
@@ -206,7 +213,8 @@ class Call:
         """Tables of the keys that each block sees."""
         sizes = [chunk.k.shape[-2] for chunk in self.chunks]
         most_keys = max(MOST_WORK // self._work_of_a_key, 1)
-        return BlockTables(self.variation.tabled, sizes, most_keys, self.block_bytes // 8)
+        region, n_pairs = self.variation.tabled, self.shape.n_queries * self.shape.n_keys
+        return BlockTables(region, sizes, most_keys, backward_table_bytes(region.mask, n_pairs, self.block_bytes))
 
     @property
     def _work_of_a_key(self) -> int:

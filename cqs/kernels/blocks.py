@@ -12,9 +12,19 @@ from math import prod
 from cqs.kernels.region import Region
 from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.scratch import LEAST_STEP
 from cqs.schedule.task import even_cuts
 
-__all__ = ["column_blocks", "columns_seen", "grouped_rows", "in_chunks", "row_blocks", "shape_of_call", "split_scale"]
+__all__ = [
+    "column_blocks",
+    "columns_seen",
+    "grouped_rows",
+    "in_chunks",
+    "row_blocks",
+    "shape_of_call",
+    "sparse_rows",
+    "split_scale",
+]
 
 
 def split_scale(scale: float) -> tuple[float, float]:
@@ -77,6 +87,15 @@ def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> li
             if row - cuts[-1] >= least:
                 cuts.append(row)
     return [range(*pair) for pair in pairwise([*cuts, rows.stop])]
+
+
+def sparse_rows(region: Region, rows: range) -> list[range]:
+    """Cut a block of rows where the blocks of a block-sparse mask end, if that saves at least half of its pairs."""
+    if not region.mask.query_step:
+        return [rows]
+    parts = _steps(region, list(accumulate(map(len, region.queries), initial=0)), rows, LEAST_STEP)
+    n_pairs = (len(some) * sum(map(len, region.seen(some, may_evaluate=False))) for some in (rows, *parts))
+    return parts if len(parts) > 1 and next(n_pairs) > 2 * sum(n_pairs) else [rows]
 
 
 def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator[list[range]]:

@@ -1,13 +1,16 @@
 """Softmax weights recomputed block by block from known log-sum-exps, for gradients and attention maps. Any library."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
 from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.threads import Workspace
-from cqs.kernels.region import Hidden, Region
+from cqs.kernels.blocks import sparse_rows
+from cqs.kernels.hidden import Hidden
+from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import weighted_sum
+from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, DType, Namespace
 
 __all__ = ["Blocks", "coarse_rows", "set_hidden", "unseeing"]
@@ -31,6 +34,9 @@ def set_hidden(xp: Namespace, block: Array, hidden: Sequence[Hidden], value: flo
     """Set the hidden elements of a block to a number, in place."""
     for window, pairs in hidden:
         part = block[window]
+        if isinstance(part, np.ndarray):
+            np.copyto(part, value, where=pairs)
+            continue
         block[window] = value if pairs is True else xp.where(xp.asarray(pairs, device=part.device), value, part)
 
 
@@ -39,6 +45,11 @@ class Blocks:
 
     def __init__(self, xp: Namespace, space: Workspace) -> None:
         self._xp, self._space, self._is_numpy = xp, space, is_numpy(xp)
+
+    def rows(self, region: Region, rows: range, most: int) -> Iterator[range]:
+        """Cut rows into blocks of at most `most`. Only NumPy gets `sparse_rows`: a GPU needs large blocks."""
+        for block in (rows[cut.start : cut.stop] for cut in even_cuts(len(rows), most)):
+            yield from sparse_rows(region, block) if self._is_numpy else [block]
 
     def product(self, name: str, a: Array, b: Array) -> Array:
         """Return `a @ b`; for NumPy, in the buffer with this name."""

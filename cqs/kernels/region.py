@@ -10,24 +10,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from math import prod
-from types import EllipsisType
-from typing import Literal, Self
+from typing import Self
 
 import numpy as np
 
 from cqs.caching import BoundedCache, lazy_property
+from cqs.kernels.hidden import Hidden, HiddenPart, hidden_by_pairs, hidden_rectangles, is_scattered, window_of
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.runs import MOST_GAP, merged
 from cqs.schedule import Bundle
-from cqs.schedule.scratch import pairs_at_once
 from cqs.scores import Scores
 from cqs.types import Array, Booleans, Integers, Namespace
 
-__all__ = ["Hidden", "Region"]
-
-Window = tuple[EllipsisType, slice, slice]
-Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
-HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
+__all__ = ["Region"]
 
 _MOST_KEPT = 512  # hidden rectangles that are cached
 
@@ -185,6 +180,9 @@ class Region:
         hidden : NumPy array of bool, or True
             Which scores of the window are hidden, `(rows, columns)`; True for all of them.
         """
+        if is_scattered(self.mask, len(rows)) and any(pieces):
+            yield from self._hidden_by_pairs(rows, pieces)
+            return
         for window, part in self._hidden_parts(rows, tuple(pieces)):
             yield window, True if part is None else ~self.mask.block(*part)
 
@@ -192,7 +190,7 @@ class Region:
         """Apply soft cap, bias and `score_mod` to the scaled scores of a block, in place. Any library."""
         if self.scores is not None:
             for _, _, corner, queries, keys in self.rectangles(rows, pieces):
-                window = _window(corner, queries, keys)
+                window = window_of(corner, queries, keys)
                 scores[window] = self.scores.apply(xp, scores[window], queries, keys)
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
@@ -299,9 +297,9 @@ class Region:
     def _hide(self, rows: range, pieces: Sequence[range]) -> Iterator[HiddenPart]:
         for i, j, corner, queries, keys in self.rectangles(rows, pieces):
             if (i, j) in self.foreign:
-                yield _window(corner, queries, keys), None
+                yield window_of(corner, queries, keys), None
             elif self._is_run_masked(i):
-                yield from self._masked(corner, queries, keys)
+                yield from hidden_rectangles(self.mask, corner, queries, keys)
 
     def _is_run_masked(self, i: int) -> bool:
         """Whether the mask hides anything that is not foreign from a run of queries."""
@@ -317,17 +315,13 @@ class Region:
         """Return how much queries of the i-th run see of keys that are not foreign to it."""
         return self.mask.classify(queries, keys) if self._is_run_masked(i) else Coverage.FULL
 
-    def _masked(self, corner: tuple[int, int], queries: range, keys: range) -> Iterator[HiddenPart]:
-        """Yield what the mask hides in one rectangle, whose first row and column in the block are `corner`."""
-        coverage = self.mask.classify(queries, keys)
-        if coverage is Coverage.EMPTY:
-            yield _window(corner, queries, keys), None
-        elif coverage is Coverage.PARTIAL and len(keys) * len(queries) > pairs_at_once(len(queries)):
-            middle = len(keys) // 2
-            yield from self._masked(corner, queries, keys[:middle])
-            yield from self._masked((corner[0], corner[1] + middle), queries, keys[middle:])
-        elif coverage is Coverage.PARTIAL:
-            yield _window(corner, queries, keys), (queries, keys)
+    def _hidden_by_pairs(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:
+        keys = np.concatenate([np.arange(piece.start, piece.stop) for piece in pieces])
+        runs = np.searchsorted(self._key_ends, keys, side="right")
+        starts, sizes = self.key_starts
+        keys += (starts + sizes - self._key_ends)[runs]  # from columns to tokens
+        for i, part, queries in _overlaps(self.queries, self._query_ends, rows):
+            yield from hidden_by_pairs(self.mask, part.start - rows.start, queries, keys, self.owned[i, runs])
 
     def _columns_of(self, i: int) -> list[range]:
         """Return the columns that are not foreign to a run of queries."""
@@ -380,9 +374,3 @@ def _overlaps(runs: Sequence[range], ends: Sequence[int], part: range) -> Iterat
         share = range(max(part.start, first), min(part.stop, ends[number]))
         if share:
             yield number, share, runs[number][share.start - first : share.stop - first]
-
-
-def _window(corner: tuple[int, int], queries: range, keys: range) -> Window:
-    """Return the index of a rectangle of these sizes whose first row and column are `corner`."""
-    row, column = corner
-    return ..., slice(row, row + len(queries)), slice(column, column + len(keys))

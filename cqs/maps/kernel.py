@@ -65,7 +65,7 @@ def sum_weights(
     for_q, for_scores = split_scale(scale)
     of_rows, most = unseeing(xp, lse), blockwise_block(block_bytes)
     arrays = Blocks(xp, space or Workspace())
-    for block in even_cuts(q.shape[-2], most[0]):
+    for block in arrays.rows(region, range(q.shape[-2]), most[0]):
         raise_if_stopped()
         window = slice(block.start, block.stop)
         scaled, block_lse = xp.astype(q[..., window, :], dtype, copy=False) * for_q, of_rows[..., window, None]

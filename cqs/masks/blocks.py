@@ -134,6 +134,11 @@ class Blocks(Mask):
         if not layout.size:
             return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), bool)
         blocks = np.minimum(k_idx // self._sizes[1], self.layout.shape[-1] - 1)  # `segments` may ask about the end
+        if k_idx.ndim == 1 and k_idx.size and q_idx.shape[1:] == (1,):  # all queries against all keys
+            first, last = blocks.min(), blocks.max()
+            if last - first < len(blocks):  # to copy whole columns is several times as fast
+                rows: Booleans = layout[q_idx[:, 0] // self._sizes[0], first : last + 1]
+                return rows.take(blocks - first, axis=1)
         seen: Booleans = layout[q_idx // self._sizes[0], blocks]
         return seen
 

@@ -14,9 +14,6 @@ _FEW = 4  # spans of a query; kernels hold two numbers for each
 def most_spans(mask: Mask) -> int:
     """Return a bound on the number of spans that a query sees, or 0 unless they are known to be few.
 
-    Several spans count only if they follow from rules. Then the n-th spans of neighbouring queries are mostly near each
-    other, so that computing them together wastes little.
-
     >>> from cqs.masks import Causal, Sinks, SlidingWindow
     >>> most_spans((SlidingWindow(9) | Sinks(2)) & Causal())
     2
@@ -25,7 +22,7 @@ def most_spans(mask: Mask) -> int:
         return 0
     if mask.has_spans:
         return 1
-    of_parts = [] if mask.arrays else [most_spans(part) for part in operands_of(mask)]
+    of_parts = [most_spans(part) for part in operands_of(mask)]
     n = sum(of_parts) + (1 if isinstance(mask, Not) else -1 if isinstance(mask, And) else 0)
     return n if all(of_parts) and n <= _FEW else 0
 

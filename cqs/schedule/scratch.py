@@ -3,7 +3,7 @@
 from math import isqrt
 from typing import NamedTuple
 
-from cqs.masks.mask import MOST_PAIRS
+from cqs.masks.mask import MOST_PAIRS, Mask
 from cqs.masks.runs import gap_to_close
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
@@ -26,11 +26,13 @@ __all__ = [
     "PAGE_KEYS",
     "PAIR_BYTES",
     "PANEL",
+    "SCATTERED_PAIRS",
     "TILE_KEYS",
     "TILE_WIDTH",
     "NumbaBlock",
     "UnitShape",
     "backward_bytes",
+    "backward_table_bytes",
     "blockwise_block",
     "careful_bytes",
     "joined_keys",
@@ -67,6 +69,8 @@ MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
+SCATTERED_PAIRS = 1 << 15  # the same for rows that see different blocks of a block-sparse mask
+_IRREGULAR_TABLE = 128 << 10  # bytes; smaller tables of masks without spans take longer to make than to compute
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the NumPy kernel gives it a quarter of them
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
@@ -135,6 +139,11 @@ def _is_evaluated_for_all(call: CallShape) -> bool:
 
 def _table_bytes(call: CallShape, block_bytes: int) -> int:
     return min(block_bytes, BLOCK_BYTES) // (2 if _is_evaluated_for_all(call) else 8)
+
+
+def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:
+    """Return the most bytes of a table of the compiled backward pass, for a call with so many pairs in each head."""
+    return max(block_bytes // 8, 0 if mask.has_spans else min(n_pairs // 8, _IRREGULAR_TABLE))
 
 
 def _most_lanes(call: CallShape, block_bytes: int) -> int:
@@ -317,7 +326,7 @@ def mask_bytes(call: CallShape, rows: int) -> int:
     """Bound the memory for evaluating a mask on a block of rows."""
     if not call.is_masked:
         return 0
-    pairs = min(pairs_at_once(rows), rows * call.n_keys)
+    pairs = min(max(pairs_at_once(rows), SCATTERED_PAIRS if 0 < call.query_step < rows else 0), rows * call.n_keys)
     if call.is_evaluated:
         pairs = max(pairs, min(call.n_queries * call.n_keys, MOST_PAIRS))
     n_runs = call.n_keys // gap_to_close(rows) if call.is_evaluated or call.n_edges else 0

@@ -36,10 +36,9 @@ from cqs.backend.threads import Workspace, raise_if_stopped
 from cqs.backward.kernel import add_at, add_to_bias, slopes_of_cap
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
+from cqs.kernels.hidden import Hidden
 from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
-from cqs.kernels.region import Hidden
 from cqs.schedule.scratch import blockwise_block
-from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, DType
 
 __all__ = ["Head", "Rows", "add_gradient_tangents", "add_output_tangents"]
@@ -193,7 +192,7 @@ def _blocks(head: Head) -> Iterator[_Block]:
         k, v = (arrays.joined(f"{name}{i}", [c[i] for c in chunks], places, head.dtype) for i in (0, 1))
         return KeyChunk(_dense(k), _dense(v))
 
-    for queries in even_cuts(head.rows.q.shape[0], most_rows):
+    for queries in arrays.rows(region, range(head.rows.q.shape[0]), most_rows):
         window = slice(queries.start, queries.stop)
         rows = Rows(*(x if x is None else _dense(xp.astype(x[window, :], head.dtype, copy=False)) for x in head.rows))
         q, q_dot, lse = rows.q * for_q, rows.q_dot * for_q, unseeing(xp, rows.lse)

@@ -110,8 +110,8 @@ class BlockTables:
         """Yield consecutive blocks with as many rows as the mask can be asked about at a time."""
         if self._sizes_of_step is None:
             return grouped_rows(blocks, self._most_rows)
-        n_pieces, n_spans = self._sizes_of_step  # a piece takes as much memory as a row
-        return grouped_rows(blocks, self.most_bytes // (SPAN_BYTES * n_spans), n_pieces)
+        n_pieces, n_pairs_of_layers = self._sizes_of_step  # a piece takes as much memory as a row
+        return grouped_rows(blocks, self.most_bytes // (SPAN_BYTES * n_pairs_of_layers), n_pieces)
 
     def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
         """Do what `of` does, by asking the mask about the rows."""

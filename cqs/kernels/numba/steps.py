@@ -55,16 +55,17 @@ def _shows_few(mask: Mask, region: Region) -> bool:
 
 
 def sizes_of_step(region: Region) -> tuple[int, int] | None:
-    """Return the most pieces of a block in a layer, and layers of a case. None if `tables_of_steps` does not apply."""
+    """Return the pieces of a block in two layers, and the pairs of layers. None if `tables_of_steps` does not apply."""
     cases = _cases(region.mask)
     if cases is None:
         return None
     n_edges = cases.blocks.edges(np.zeros(1, np.int64)).shape[1]
-    return n_edges + len(region.keys), max(1, *map(most_spans, cases.shown))
+    return n_edges + len(region.keys), -(-sum(most_spans(case) or 1 for case in cases.shown) // 2)
 
 
 def _cases(mask: Mask) -> Cases | None:
-    return cases_of(mask) or (Cases(NoMask(), mask, None) if most_spans(mask) > 1 else None)
+    """Return `cases_of`, or the one case of a rule with several spans. A layer of arrays might be mostly gaps."""
+    return cases_of(mask) or (Cases(NoMask(), mask, None) if not mask.arrays and most_spans(mask) > 1 else None)
 
 
 def tables_of_steps(
