@@ -176,9 +176,11 @@ def test_small_blocks_of_rows_are_joined_if_they_cannot_be_analysed_together() -
     assert [least_rows(Region.whole(64, 64, mask)) for mask in masks] == [1, 1, 1, 1, 1, 1, 64]
 
 
-def test_single_rows_are_joined_if_they_share_many_keys_outside_their_blocks() -> None:
-    blocks = Blocks(np.eye(64, dtype=bool), 1)
-    assert [least_rows(Region.whole(64, 64, blocks | rule)) for rule in (SlidingWindow(3), Causal())] == [1, 64]
+def test_single_rows_are_joined_if_they_share_many_keys() -> None:
+    chance, window = np.random.default_rng(0).random((4096, 64)), SlidingWindow(30)
+    few, many = (Blocks(chance < share, (1, 64)) for share in (0.03, 0.7))
+    masks = few | window, few | Causal(), many | window, many & (window | Sinks(2))
+    assert [least_rows(Region.whole(4096, 4096, mask)) for mask in masks] == [1, 64, 64, 64]
 
 
 def test_a_job_resumes_with_the_same_layout_only(tmp_path: Path) -> None:

@@ -173,7 +173,15 @@ def test_a_function_may_be_written_for_small_scores_only() -> None:
     assert x.grad.isfinite().all()
 
 
+def _written_by_a_view(table: Any, h: int, bucket: Any) -> Any:
+    copy = table.T.clone()
+    copy[torch.as_tensor(h)].mul_(2)
+    return copy[h][bucket]
+
+
 LOOKUPS = {
+    "written by a view": _written_by_a_view,
+    "index of NumPy": lambda table, h, bucket: table[bucket.numpy(), h],
     "index": lambda table, h, bucket: table[bucket, h],
     "index of what is computed": lambda table, h, bucket: (2 * table.T)[h][bucket],
     "embedding": lambda table, h, bucket: torch.nn.functional.embedding(bucket, table)[..., h],

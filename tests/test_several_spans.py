@@ -43,11 +43,17 @@ def test_spans_begin_and_end_where_visibility_changes(mask: Mask, first: int, n:
         assert of_query[of_query[:, 0] < of_query[:, 1]].ravel().tolist() == changes.tolist()
 
 
-def test_spans_of_arrays_and_many_spans_are_not_joined_into_layers() -> None:
-    assert most_spans(STREAMING | STREAMING) == 4
-    assert most_spans(~(STREAMING | STREAMING)) == 0
-    mask = (Ranges(0, 5) | SlidingWindow(9)).bind((), 1, N, N)
-    assert tables_of_steps(Region.whole(N, N, mask), [N], [range(N)], 10**6, 1 << 15) is None
+def test_many_spans_are_not_counted() -> None:
+    assert [most_spans(STREAMING | STREAMING), most_spans(~(STREAMING | STREAMING))] == [4, 0]
+
+
+@pytest.mark.parametrize("period", [1, 2])
+def test_the_gap_between_the_sinks_of_some_rows_and_the_windows_of_others_is_not_computed(period: int) -> None:
+    n = 6400
+    rule = Ranges(0, 4 * (np.arange(n) % period == 0)) | SlidingWindow(9)
+    for mask in (rule, sparse(n, (64, 64)) | rule):
+        tables = tables_of_steps(Region.whole(n, n, mask), [n], [range(n - 64, n)], 10**6, 1 << 15)
+        assert (tables is None) == (period == 2)
 
 
 def times_computed(region: Region, table: Tables) -> np.ndarray:
@@ -75,7 +81,7 @@ def test_tables_show_each_visible_pair_of_the_task_once(rule: Mask, join: Any, h
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("size", [None, (16, 16), (1, 64)], ids=str)
+@pytest.mark.parametrize("size", [None, (16, 16), (4, 64)], ids=str)
 def test_results_are_exact_for_any_threads_without_asking_block_by_block(
     size: tuple[int, int] | None, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from weakref import ref
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from cqs.backend.arrays import is_dual, may_have_derivative
 from cqs.engines import Engine, LocalEngine
@@ -236,8 +236,15 @@ def _with_wide_sums(func: Any, args: list[Any], options: dict[str, Any]) -> Any:
     table = args[place] if place < len(args) else None
     if table is None or not table.requires_grad or table.dtype not in (torch.float16, torch.bfloat16):
         return func(*args, **options)
-    has_indices = len(tensors_in((args, options))) > 1  # else it is a view
-    if not has_indices or options.get("sparse") or options.get("max_norm") is not None:  # no sums; writes to the table
+    is_sparse = options.get("sparse") or options.get("sparse_grad")  # such gradients are added later, in float32
+    is_written = options.get("max_norm") is not None  # `embedding` then changes the table itself
+    if is_sparse or is_written or not any(_has_many(x) for x in tree_leaves((args, options)) if x is not table):
         return func(*args, **options)
     args[place] = table.float()
     return func(*args, **options).to(table.dtype)
+
+
+def _has_many(index: Any) -> bool:
+    """Whether an index has many numbers, also under `torch.vmap`. Others give views, which may be written to."""
+    is_mapped = isinstance(index, torch.Tensor) and torch._C._functorch.is_batchedtensor(index)
+    return is_mapped or getattr(index, "ndim", 0) > 0

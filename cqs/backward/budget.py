@@ -8,6 +8,7 @@ from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import (
     BACKWARD_SHARES,
+    BACKWARD_TABLES,
     MERGE_BLOCK,
     backward_bytes,
     backward_table_bytes,
@@ -24,7 +25,6 @@ __all__ = ["BackwardCandidate"]
 _BLOCKS, _CHANGES = 4, 5  # blocks of scores that array code holds, and how many more if scores are changed
 _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
-_TABLES = 8  # tables of a thread, and temporary arrays of their size
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -129,7 +129,7 @@ class BackwardCandidate(GradientCandidate):
         if not self._is_compiled:
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
-        tables = _TABLES * table + 2 * call.n_keys * call.is_evaluated
+        tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property

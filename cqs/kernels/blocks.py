@@ -90,12 +90,14 @@ def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> li
 
 
 def sparse_rows(region: Region, rows: range) -> list[range]:
-    """Cut a block of rows where the blocks of a block-sparse mask end, if that saves at least half of its pairs."""
+    """Cut a block of rows where the blocks of a block-sparse mask end, if that saves more than half of its pairs."""
     if not region.mask.query_step:
         return [rows]
     parts = _steps(region, list(accumulate(map(len, region.queries), initial=0)), rows, LEAST_STEP)
-    n_pairs = (len(some) * sum(map(len, region.seen(some, may_evaluate=False))) for some in (rows, *parts))
-    return parts if len(parts) > 1 and next(n_pairs) > 2 * sum(n_pairs) else [rows]
+    if len(parts) == 1:
+        return parts
+    together, *apart = (len(some) * sum(map(len, region.seen(some, may_evaluate=False))) for some in (rows, *parts))
+    return parts if together > 2 * sum(apart) else [rows]
 
 
 def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator[list[range]]:

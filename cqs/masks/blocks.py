@@ -137,8 +137,8 @@ class Blocks(Mask):
         if k_idx.ndim == 1 and k_idx.size and q_idx.shape[1:] == (1,):  # all queries against all keys
             first, last = blocks.min(), blocks.max()
             if last - first < len(blocks):  # to copy whole columns is several times as fast
-                rows: Booleans = layout[q_idx[:, 0] // self._sizes[0], first : last + 1]
-                return rows.take(blocks - first, axis=1)
+                rows = layout[q_idx[:, 0] // self._sizes[0], first : last + 1]
+                return np.asarray(rows.take(blocks - first, axis=1))
         seen: Booleans = layout[q_idx // self._sizes[0], blocks]
         return seen
 

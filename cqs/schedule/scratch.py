@@ -13,6 +13,7 @@ from cqs.schedule.task import largest_cut
 __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_SHARES",
+    "BACKWARD_TABLES",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
     "LEAST_UNITS",
@@ -53,6 +54,7 @@ PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
+BACKWARD_TABLES = 8  # tables that a thread of the compiled backward pass holds, and temporary arrays of their size
 MOST_HEAD_SUMS = 1 << 18  # numbers in the gradient of one head's bias, if heads share a call of the backward pass
 PAGE_KEYS = 64  # keys whose sums the compiled backward pass resets and adds together
 _BACKWARD_BUFFERS = 14  # those of `room_sizes`, the sums of keys and of values, and which pages of them are used
@@ -69,8 +71,8 @@ MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
-SCATTERED_PAIRS = 1 << 15  # the same for rows that see different blocks of a block-sparse mask
-_IRREGULAR_TABLE = 128 << 10  # bytes; smaller tables of masks without spans take longer to make than to compute
+SCATTERED_PAIRS = 1 << 15  # pairs that are evaluated at a time if rows see different blocks of a block-sparse mask
+_IRREGULAR_TABLE = 128 << 10  # bytes; smaller tables of flags or of blocks take longer to make than to compute
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the NumPy kernel gives it a quarter of them
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
@@ -143,7 +145,8 @@ def _table_bytes(call: CallShape, block_bytes: int) -> int:
 
 def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:
     """Return the most bytes of a table of the compiled backward pass, for a call with so many pairs in each head."""
-    return max(block_bytes // 8, 0 if mask.has_spans else min(n_pairs // 8, _IRREGULAR_TABLE))
+    is_irregular = mask.query_step > 0 or not mask.has_edges  # if the mask of a head is, so is that of the problem
+    return max(block_bytes // BACKWARD_TABLES, min(n_pairs // 8, _IRREGULAR_TABLE) if is_irregular else 0)
 
 
 def _most_lanes(call: CallShape, block_bytes: int) -> int:

@@ -80,7 +80,8 @@ class QuickCache(FunctionCache):
             return super().load_overload(sig, target_context)
         except PermissionError:  # another user's file, in a shared folder; saving will say what to do
             return None
-        except Exception:  # unpickling a damaged file raises errors of any type
+        except Exception as error:  # unpickling a damaged file raises errors of any type
+            logging.getLogger("cqs").warning("Code in %s cannot be loaded, and is compiled: %r", self.cache_path, error)
             with suppress(OSError):
                 self.flush()
             return None

@@ -12,7 +12,7 @@ from cqs.caching import lazy_property
 from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
-from cqs.kernels.numba.steps import sizes_of_step, tables_of_steps
+from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_steps
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
@@ -103,15 +103,15 @@ class BlockTables:
         return max(self.most_bytes // (SPAN_BYTES * max(len(self.sizes), 1)), 1)
 
     @lazy_property
-    def _sizes_of_step(self) -> tuple[int, int] | None:
-        return sizes_of_step(self.region)
+    def _step_bytes(self) -> StepBytes | None:
+        return step_bytes(self.region)
 
     def in_groups(self, blocks: Sequence[range]) -> Iterator[list[range]]:
         """Yield consecutive blocks with as many rows as the mask can be asked about at a time."""
-        if self._sizes_of_step is None:
+        if self._step_bytes is None:
             return grouped_rows(blocks, self._most_rows)
-        n_pieces, n_pairs_of_layers = self._sizes_of_step  # a piece takes as much memory as a row
-        return grouped_rows(blocks, self.most_bytes // (SPAN_BYTES * n_pairs_of_layers), n_pieces)
+        of_row, of_block = self._step_bytes
+        return grouped_rows(blocks, self.most_bytes // of_row, of_block // of_row)
 
     def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
         """Do what `of` does, by asking the mask about the rows."""

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
 from cqs.masks import Mask, NoMask
@@ -25,11 +26,12 @@ from cqs.masks.spans import all_spans, most_spans
 from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
 
-__all__ = ["least_rows", "sizes_of_step", "tables_of_steps"]
+__all__ = ["StepBytes", "least_rows", "step_bytes", "tables_of_steps"]
 
 _FAR = np.iinfo(np.int64).max
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
-_FEW_OUTSIDE = 1 / 8  # share of all pairs up to which even single rows are faster
+_COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
+_MOST_GAPS = 1024  # keys per block; to compute more in vain takes longer than to ask the mask about each block
 
 
 def least_rows(region: Region) -> int:
@@ -45,27 +47,43 @@ def least_rows(region: Region) -> int:
         return 1
     if not all(map(most_spans, cases.shown)):
         return LEAST_STEP
-    is_fast = cases.outside is None or step >= _LEAST_STEP_OF_UNIONS or _shows_few(cases.outside, region)
-    return 1 if is_fast else LEAST_STEP
+    is_simple = cases.outside is None and cases.inside.has_spans
+    return 1 if is_simple or step >= _LEAST_STEP_OF_UNIONS or _rows_share_little(region) else LEAST_STEP
 
 
-def _shows_few(mask: Mask, region: Region) -> bool:
-    n_seen = sum(mask.count(queries, keys) for queries in region.queries for keys in region.keys)
-    return n_seen <= _FEW_OUTSIDE * prod(mask.lead) * region.n_rows * region.n_columns
+def _rows_share_little(region: Region) -> bool:
+    """Whether some rows of the last run take less time alone than together, where each computes the keys of all."""
+    mask, run, keys = region.mask, region.queries[-1], _hull_of_keys(region)
+    rows = run[len(run) // 2 :][:LEAST_STEP]
+    n_together = prod(mask.lead) * len(rows) * sum(map(len, mask.reach(rows, keys)))
+    return _COST_ALONE * mask.count(rows, keys) < n_together
 
 
-def sizes_of_step(region: Region) -> tuple[int, int] | None:
-    """Return the pieces of a block in two layers, and the pairs of layers. None if `tables_of_steps` does not apply."""
+def _hull_of_keys(region: Region) -> range:
+    return range(min(keys.start for keys in region.keys), max(keys.stop for keys in region.keys))
+
+
+class StepBytes(NamedTuple):
+    """Temporary memory of `tables_of_steps`."""
+
+    of_row: int
+    of_block: int  # beside that of its rows
+
+
+def step_bytes(region: Region) -> StepBytes | None:
+    """Return the memory that `tables_of_steps` needs, or None if it does not apply to the mask."""
     cases = _cases(region.mask)
     if cases is None:
         return None
-    n_edges = cases.blocks.edges(np.zeros(1, np.int64)).shape[1]
-    return n_edges + len(region.keys), -(-sum(most_spans(case) or 1 for case in cases.shown) // 2)
+    n_layers = sum(most_spans(case) or 1 for case in cases.shown)
+    of_row = SPAN_BYTES * -(-n_layers // 2)
+    n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + len(region.keys)  # each takes as much as a row
+    return StepBytes(of_row, n_segments * of_row)
 
 
 def _cases(mask: Mask) -> Cases | None:
-    """Return `cases_of`, or the one case of a rule with several spans. A layer of arrays might be mostly gaps."""
-    return cases_of(mask) or (Cases(NoMask(), mask, None) if not mask.arrays and most_spans(mask) > 1 else None)
+    """Return `cases_of`, or the one case of a mask that has several spans and no blocks."""
+    return cases_of(mask) or (Cases(NoMask(), mask, None) if most_spans(mask) > 1 else None)
 
 
 def tables_of_steps(
@@ -73,7 +91,7 @@ def tables_of_steps(
 ) -> Iterator[Tables] | None:
     """Return the tables of what blocks of rows see, each with at most `most_bytes` of bounds.
 
-    Returns None if the mask has neither blocks nor several spans, or a case does not know `all_spans`. The same if the
+    Returns None if the mask has neither blocks nor several spans, or there are no useful `_layers`. The same if the
     rows of a block may differ in their blocks of the mask or in what the task owns, see more than `most_keys` keys or
     need more than `most_bytes`, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
     order of their tokens.
@@ -90,9 +108,9 @@ def tables_of_steps(
         return None
     heights = ends[:, 1] - ends[:, 0]
     places = np.cumsum(heights) - heights
-    starts, n_keys = region.key_starts
-    hull = range(int(starts.min()), int((starts + n_keys).max()))
-    layers = _layers(cases, region.tokens_of(np.arange(heights.sum()) + np.repeat(ends[:, 0] - places, heights)), hull)
+    hull = _hull_of_keys(region)
+    queries = region.tokens_of(np.arange(heights.sum()) + np.repeat(ends[:, 0] - places, heights))
+    layers = _layers(cases, queries, hull, heights)
     if layers is None:
         return None
     spans, are_inside = layers
@@ -147,15 +165,30 @@ class _Seen:
         )
 
 
-def _layers(cases: Cases, queries: Integers, cols: range) -> tuple[Integers, list[bool]] | None:
-    """Return `all_spans` under both cases, `(2, layers, queries)`, and which layers are inside. None if unknown."""
+def _layers(cases: Cases, queries: Integers, cols: range, heights: Integers) -> tuple[Integers, list[bool]] | None:
+    """Return `all_spans` under both cases, `(2, layers, queries)`, and which layers are inside.
+
+    None if they are unknown, or if arrays put the n-th spans of a block's rows far apart: the gaps would be computed.
+    """
     of_cases, are_inside = [], []
     for case, is_inside in zip(cases.shown, (True, False), strict=False):
         if (spans := all_spans(case, queries, cols)) is None:
             return None
+        if case.arrays and spans.shape[1] > 1 and _n_in_gaps(spans, heights) > _MOST_GAPS * len(heights):
+            return None
         of_cases.append(spans)
         are_inside += [is_inside] * spans.shape[1]
     return np.concatenate(of_cases, axis=1), are_inside
+
+
+def _n_in_gaps(spans: Integers, heights: Integers) -> int:
+    """Count the keys between the spans of a layer that no row of a block sees in it, over all layers and blocks."""
+    n_keys, blocks = 0, np.repeat(np.arange(len(heights)), heights)
+    for starts, stops in zip(*spans, strict=True):
+        block = blocks[is_seen := starts < stops]
+        starts, stops = (x[np.lexsort((x, block))] for x in (starts[is_seen], stops[is_seen]))
+        n_keys += int((starts[1:] - stops[:-1])[block[1:] == block[:-1]].clip(0).sum())
+    return n_keys
 
 
 def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
