@@ -10,18 +10,18 @@ from typing import Any
 from zipfile import ZipFile
 
 import pytest
-from numba import config, int64
+from numba import config, float64, int64
 from numba.core.registry import cpu_target
 
 import cqs
 from cqs.kernels.compiled import loading
-from cqs.kernels.compiled.vectors import compiled
+from cqs.kernels.compiled.decorators import compiled, linked
 
 PACKAGE = Path(cqs.__file__).parent
 PROBE = """
 from numba import int64
 from cqs.schedule.scratch import PANEL
-from .vectors import compiled
+from .decorators import compiled
 
 @compiled(int64())
 def panel():
@@ -114,3 +114,19 @@ def test_a_file_with_a_changed_byte_is_replaced(
     content[content.index(found) if found in content else len(content) // 2] ^= 1  # ARM splits the constant
     file.write_bytes(content)
     assert [(f(0), len(f.stats.cache_hits)) for f in functions] == [(0x1234_5678, 0), (0x1234_5678, 1)]
+
+
+def test_a_caller_has_no_copy_of_a_linked_function(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(config, "CACHE_DIR", str(tmp_path))
+
+    @linked(float64(int64, float64))
+    def shifted(n: int, x: float) -> float:
+        if n < 0:
+            raise ValueError("negative")
+        return (n + 123_456) * x
+
+    caller = compiled(float64(int64))(lambda n: shifted(n, 2))  # which has to be converted
+    assert caller(4) == shifted(4, 2) == 246_920
+    assert ", 123456" not in caller.inspect_llvm((int64,))
+    with pytest.raises(ValueError, match="negative"):
+        caller(-1)

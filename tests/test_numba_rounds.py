@@ -16,8 +16,8 @@ from numba import int64, void
 
 from cqs.backend.threads import Workspace
 from cqs.kernels import KeyChunk, Region
+from cqs.kernels.compiled.decorators import compiled
 from cqs.kernels.compiled.sharing import next_item
-from cqs.kernels.compiled.vectors import compiled
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba.cut import CallCut, cut_of
 from cqs.kernels.numba.rounds import Alone, Round, Rounds, rounds_of

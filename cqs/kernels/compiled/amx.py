@@ -17,9 +17,10 @@ from numba import int64, types, void
 from numba.core import cgutils
 from numba.extending import intrinsic
 
+from .decorators import compiled_for_amx
 from .pieces import TILE_BYTES
 from .reading import ROW
-from .vectors import HAS_AMX_TILES, compiled_for_amx
+from .vectors import HAS_AMX_TILES
 from .weighing import weigh_next
 
 __all__ = ["begin", "end", "has_amx", "multiply_pieces"]

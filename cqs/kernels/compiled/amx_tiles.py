@@ -13,13 +13,14 @@ from numba.extending import register_jitable
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .amx import multiply_pieces
+from .decorators import inlined
 from .joined import mask_tile, seen_tiles
 from .number import ITEM
 from .panels import Panel, n_panels_of, panel_of
 from .pieces import STEP, TILE_BYTES, in_steps
 from .reading import ROW
 from .tiles import compared, raise_tops, rescale
-from .vectors import LANES, VECTOR_BYTES, inlined, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, load, spread, store
 from .weighing import WORK_BYTES, begin_weighing, weigh_rest
 
 __all__ = ["add_keys_by_amx", "amx_room"]

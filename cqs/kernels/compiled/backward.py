@@ -16,13 +16,14 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
+from .decorators import compiled, inlined, linked
 from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, seen_where
 from .number import ITEM, REAL, as_real
 from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .tiles import fill, fold
-from .vectors import VECTOR_BYTES, compiled, inlined, load, spread, store
+from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
 
@@ -95,7 +96,7 @@ def _clear_lane(rows, columns, width, j):
         write(_ZERO, columns + e * ROW + j * ITEM)
 
 
-@compiled(void(PANEL_TYPE, int64, int64, int64, int64, int64))
+@linked(void(PANEL_TYPE, int64, int64, int64, int64, int64))
 def _note_rows(panel, lse, delta, head, first_row, head_bytes):
     """Write log-sum-exp and delta of each lane.
 
@@ -121,7 +122,7 @@ def _multiply_all(numbers, n, factor):
         store(load(place) * spread(factor), place)
 
 
-@compiled(void(_BLOCK, int64[:, ::1], int64[:, ::1], _OF_ROWS, _OF_ROWS, int64, int64, int64, REAL))
+@linked(void(_BLOCK, int64[:, ::1], int64[:, ::1], _OF_ROWS, _OF_ROWS, int64, int64, int64, REAL))
 def _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor):
     """Copy the rows of a block to its panels: queries and output gradients, both side by side and row by row."""
     n_rows, first_head = block.n_rows, batch * (len(lse) // len(queries)) + head
@@ -135,7 +136,7 @@ def _pack(block, queries, douts, lse, delta, batch, head, first_row, query_facto
             _multiply_all(panel.queries, panel.depth * PANEL, query_factor)
 
 
-@compiled(void(_BLOCK, int64, REAL[:, :, ::1], int64, int64, REAL, REAL))
+@linked(void(_BLOCK, int64, REAL[:, :, ::1], int64, int64, REAL, REAL))
 def _write_queries(block, sums, dq, head, first_row, first, second):
     """Write the gradients of a block's queries: sums times two factors."""
     _, n_tokens, width = dq.shape

@@ -5,10 +5,11 @@ from typing import NamedTuple
 import numpy as np
 from numba import int64, types, void
 
+from .decorators import compiled, linked
 from .functions import LIFT
 from .number import ITEM, REAL, as_real
 from .reading import ROW, TOKEN_BYTES, read, write
-from .vectors import LANES, VECTOR_BYTES, compiled, load, spread, store, transpose
+from .vectors import LANES, VECTOR_BYTES, load, spread, store, transpose
 
 __all__ = ["BiasSums", "add_to_bias", "add_to_diagonals"]
 
@@ -47,7 +48,7 @@ def _sum_of_vector(place):
     return total
 
 
-@compiled(void(int64, int64, int64, _SUMS_TYPE, int64))
+@linked(void(int64, int64, int64, _SUMS_TYPE, int64))
 def _add_all(dtile, n_keys, n_lanes, sums, square):
     """Add each number to a sum of its own. The sums of consecutive keys are adjacent."""
     for lane in range(0, n_lanes, LANES):
@@ -62,7 +63,7 @@ def _add_all(dtile, n_keys, n_lanes, sums, square):
                         _add(read(numbers + i * ITEM, _ZERO), place + i * ITEM)
 
 
-@compiled(void(int64, int64, int64, _SUMS_TYPE, int64))
+@linked(void(int64, int64, int64, _SUMS_TYPE, int64))
 def add_to_bias(dtile, n_keys, n_lanes, sums, vector):
     """Add gradients of scores to sums. If all rows or all keys share a sum, add them up first.
 
@@ -98,7 +99,7 @@ def add_to_bias(dtile, n_keys, n_lanes, sums, vector):
         _add_sum(_sum_of_vector(vector), sums.place + i * sums.item, dtile)
 
 
-@compiled(void(int64, int64, int64, _SUMS_TYPE, int64, int64))
+@linked(void(int64, int64, int64, _SUMS_TYPE, int64, int64))
 def add_to_diagonals(dtile, n_keys, n_lanes, sums, tokens, room):
     """Add gradients of scores to sums that all pairs with the same distance share.
 

@@ -10,11 +10,12 @@ from numba import boolean, int64, types, void
 
 from cqs.schedule.scratch import PAGE_KEYS
 
+from .decorators import compiled, linked
 from .functions import LIFT
 from .number import ITEM, REAL, as_real
 from .reading import padded, read, write
 from .tiles import fill
-from .vectors import LANES, VECTOR_BYTES, all_less, compiled, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, all_less, load, spread, store
 
 __all__ = ["KeySums", "finish_keys", "is_finite", "open_keys", "write_row"]
 
@@ -44,7 +45,7 @@ def is_finite(numbers, n, factor):
     return all_less(zero, spread(_ONE))
 
 
-@compiled(void(int64, int64, int64, REAL, REAL, boolean))
+@linked(void(int64, int64, int64, REAL, REAL, boolean))
 def write_row(sums, row, width, first, second, adds):
     """Write a row of sums times two factors, or add it to the numbers that are there."""
     for e in range(0, width // LANES * LANES, LANES):
@@ -55,7 +56,7 @@ def write_row(sums, row, width, first, second, adds):
         write(number + read(row + e * ITEM, _ZERO) if adds else number, row + e * ITEM)
 
 
-@compiled(void(_SUMS, int64, int64))
+@linked(void(_SUMS, int64, int64))
 def open_keys(sums, first, end):
     """Reset the sums in the pages of some keys, unless they are in use."""
     for page in range(first // PAGE_KEYS, -(-end // PAGE_KEYS)):
@@ -67,7 +68,7 @@ def open_keys(sums, first, end):
             fill(sums.dv + key * sums.value_width * ITEM, n * sums.value_width, _ZERO)
 
 
-@compiled(void(int64[:, :, :, ::1], int64, int64, int64, int64[::1], int64, int64, REAL, REAL))
+@linked(void(int64[:, :, :, ::1], int64, int64, int64, int64[::1], int64, int64, REAL, REAL))
 def _add_up(gradients, batch, head, which, starts, sums, used, first, second):
     """Add the sums of keys (`which` is 0) or values (1), times two factors, to their gradients, chunk by chunk."""
     for n in range(gradients.shape[1]):
@@ -80,7 +81,7 @@ def _add_up(gradients, batch, head, which, starts, sums, used, first, second):
                     write_row(sums + i * padded(width) * ITEM, row, width, first, second, True)
 
 
-@compiled(boolean(int64[:, :, :, ::1], int64, int64, int64[::1], _SUMS, REAL, REAL))
+@linked(boolean(int64[:, :, :, ::1], int64, int64, int64[::1], _SUMS, REAL, REAL))
 def finish_keys(gradients, batch, head, starts, sums, first, second):
     """Add the sums of a head's keys and values to their gradients if all are finite. Return whether they are."""
     for page in range(-(-sums.n_keys // PAGE_KEYS)):

@@ -9,6 +9,7 @@ from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
+from .decorators import compiled, inlined, linked
 from .functions import exp, lifted_exp2, tanh
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, REAL, ROUNDED, as_real
@@ -16,7 +17,7 @@ from .products import multiply
 from .reading import ROW, TOKEN_BYTES, padded
 from .rounding import round_as_before, round_small_to_zero
 from .scores import change_scores
-from .vectors import LANES, VECTOR_BYTES, any_less, compiled, inlined, load, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
@@ -90,7 +91,7 @@ def _weigh(tile, n_keys, n_vectors, factor, lse):
             store(lifted_exp2(where_less(most, power, nan, power)), place)
 
 
-@compiled(void(int64, int64, int64, int64, int64, int64, boolean))
+@linked(void(int64, int64, int64, int64, int64, int64, boolean))
 def _softmax_backward(weights, dweights, slopes, n_keys, n_vectors, delta, is_bent):
     """Turn gradients of weights into gradients of scores, which are scaled by 2^LIFT like the weights."""
     for n in range(n_vectors):
@@ -104,7 +105,7 @@ def _softmax_backward(weights, dweights, slopes, n_keys, n_vectors, delta, is_be
             store(change, dweights + place)
 
 
-@compiled(void(int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64))
 def _bend(dtile, slopes, n_keys, n_vectors):
     """Multiply gradients of scores by the derivative of the soft cap."""
     for i in range(n_keys):

@@ -12,9 +12,10 @@ from numba.extending import intrinsic, register_jitable
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 from cqs.schedule.scratch import PANEL
 
+from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND, as_real
 from .prefetching import generate_prefetch
-from .vectors import LANES, VECTOR, VECTOR_TYPE, compiled, interleaved, load_vector, pointer, spread, store
+from .vectors import LANES, VECTOR, VECTOR_TYPE, interleaved, load_vector, pointer, spread, store
 
 __all__ = ["are_few", "is_of_few", "score_few"]
 
@@ -101,7 +102,7 @@ def _store_below(typing, vector, address, row_bytes, n):
     return types.void(VECTOR_TYPE, int64, int64, int64), generate
 
 
-@compiled(void(*[int64] * 8, types.UniTuple(int64, 2)))
+@linked(void(*[int64] * 8, types.UniTuple(int64, 2)))
 def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
     """Write a tile of scores, `(n_keys, 64)`. Only vectors with queries are written, with 0 after the last one.
 

@@ -1,10 +1,10 @@
 """Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials."""
 
 from llvmlite import ir
-from numba import njit
 from numba.core import cgutils
 from numba.extending import intrinsic
 
+from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
 from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
 
@@ -90,14 +90,14 @@ def _scaled(typing, series, x, fraction):
     return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def _lifted_exp2_by_scaling(x):
     """Do what `_lifted_exp2` does, with the same bits, in 9 instructions of AVX-512 instead of 12."""
     fraction = _fraction(x)
     return _scaled(_scaled_power(fraction), x, fraction)
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def _lifted_exp2(x):
     """Return 2^(x + LIFT) for x <= 60, with an error of at most 1 ulp; NaN for NaN."""
     least, rounder = spread(_LEAST_2), spread(_ROUNDER)
@@ -109,7 +109,7 @@ def _lifted_exp2(x):
 lifted_exp2 = _lifted_exp2_by_scaling if HAS_SCALING else _lifted_exp2
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def exp(x):
     """Return e^x for x <= 0, with an error of about 1 ulp; NaN for NaN."""
     least, rounder = spread(_LEAST_E), spread(_ROUNDER)
@@ -130,7 +130,7 @@ _atanh = _polynomial(
 )  # fmt: skip
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def log1p(x):
     """Return log(1 + x) for x in [0, 1], with an error of at most 2 ulp; NaN for NaN."""
     s = x / (x + spread(as_real(2)))  # log(1 + x) = 2 atanh(s)
@@ -150,7 +150,7 @@ _tanh = _polynomial(
 )  # fmt: skip
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def tanh(x):
     """Return the hyperbolic tangent of x, with an error of at most 2 ulp; NaN for NaN."""
     zero, one = spread(as_real(0)), spread(as_real(1))

@@ -7,9 +7,10 @@ from numba.extending import intrinsic
 
 from cqs.masks.random_pairs import HASH_FACTORS, HASH_SHIFTS, ODD
 
+from .decorators import linked
 from .number import as_real
 from .reading import ROW, TOKEN_BYTES, padded, read, write
-from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, compiled, load, pointer, spread, store
+from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
 
 __all__ = ["hide_at_random"]
 
@@ -66,7 +67,7 @@ def _where_drawn(typing, queries, key, first, last, this, that):
     return VECTOR_TYPE(int64, int64, int64, int64, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
-@compiled(void(*[int64] * 11))
+@linked(void(*[int64] * 11))
 def hide_at_random(state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room):
     """Set the scores of a tile to -inf where the hash of their pair is in `range(first, stop)`, which is not empty.
 

@@ -10,9 +10,10 @@ from numba.extending import intrinsic, register_jitable
 from cqs.kernels.numba.tables import BOUNDED, FLAGGED
 from cqs.schedule.scratch import PANEL
 
+from .decorators import compiled, linked
 from .number import ITEM, as_real
 from .reading import ROW, read, write
-from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, compiled, load, pointer, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store, where_less
 
 __all__ = [
     "Flags",
@@ -92,7 +93,7 @@ def is_any_hidden(flags, n_keys):
     return flags != 0 and n < n_keys
 
 
-@compiled(void(int64, int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64, int64))
 def clear_hidden(rows, row_bytes, width, flags, n_keys):
     """Set copies of keys or values to 0 if they are hidden from all rows. A missing value may be NaN."""
     for i in range(n_keys if flags != 0 else 0):
@@ -101,7 +102,7 @@ def clear_hidden(rows, row_bytes, width, flags, n_keys):
                 store(spread(_ZERO), rows + i * row_bytes + e)
 
 
-@compiled(void(int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64))
 def _hide_keys(scores, n_keys, flags, n_vectors):
     """Set the scores of keys that are hidden from all rows to -inf."""
     for i in range(n_keys):
@@ -110,7 +111,7 @@ def _hide_keys(scores, n_keys, flags, n_vectors):
                 store(spread(_NOTHING), scores + i * ROW + n * VECTOR_BYTES)
 
 
-@compiled(_EXTENT_TYPE(int64, int64, int64, int64, int64))
+@linked(_EXTENT_TYPE(int64, int64, int64, int64, int64))
 def _spread_bounds(bounds, n_rows, lane, n_lanes, between):
     """Write the first key and the end of the keys that each lane sees, given those of each row.
 
@@ -157,7 +158,7 @@ def _where_flagged(typing, flags, this, that):
     return VECTOR_TYPE(int64, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
-@compiled(void(int64, int64, int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64, int64, int64))
 def _hide_flagged(scores, n_keys, hidden, n_rows, lane, n_lanes):
     """Set scores of a tile to -inf where `hidden`, which has a byte for each key and row, is set."""
     nothing = spread(_NOTHING)
@@ -192,7 +193,7 @@ def seen_part(seen, first, end):
     return first, min(end, seen[3]) - first
 
 
-@compiled(void(int64, int64, int64, _KEYS_TYPE, _EXTENT_TYPE, int64, int64, int64, int64))
+@linked(void(int64, int64, int64, _KEYS_TYPE, _EXTENT_TYPE, int64, int64, int64, int64))
 def hide(tile, here, n, keys, seen, n_rows, lane, n_lanes, between):
     """Set hidden scores of a tile to -inf. The tile has n keys, from number `here` on."""
     if keys.hidden_at != 0:

@@ -8,12 +8,13 @@ from numba.extending import register_jitable
 
 from cqs.schedule.scratch import TILE_KEYS
 
+from .decorators import compiled_for_amx, inlined
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
 from .reading import IN_PLACE, ROW, locate, read, readable
 from .scores import CHANGE_TYPE, change_scores
-from .vectors import LANES, compiled_for_amx, inlined
+from .vectors import LANES
 
 __all__ = ["Joined", "join_keys", "mask_tile", "seen_tiles"]
 

@@ -17,6 +17,7 @@ from cqs.schedule.scratch import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
+from .decorators import compiled, inlined, linked
 from .dots import is_of_few
 from .functions import LIFT
 from .hiding import Flags
@@ -29,7 +30,7 @@ from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
 from .tiles import add_keys, fill, fold
-from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, compiled, inlined, load, spread, store, transpose
+from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store, transpose
 
 __all__ = ["attend", "has_amx", "padded", "room_size"]
 
@@ -219,7 +220,7 @@ def _log_sum(top, scale, total):
     return lse, rest if np.isfinite(lse) else _ZERO
 
 
-@compiled(int64(PANEL_TYPE, boolean, int64, int64, int64, float64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
+@linked(int64(PANEL_TYPE, boolean, int64, int64, int64, float64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
 def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
     """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key."""
     flags, width, sums = 0, out.shape[2], panel.kept if is_kept else panel.sums

@@ -1,12 +1,13 @@
 """Merging partial results of the compiled kernel. This is compiled, too, since small tasks have many of them."""
 
 import numpy as np
-from numba import int64, njit, types, void
+from numba import int64, types, void
 
+from .decorators import compiled, linked, of_vectors
 from .functions import exp, log1p
 from .number import ITEM, LIMITS, REAL, as_real
 from .reading import read, write
-from .vectors import LANES, VECTOR_BYTES, compiled, load, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, load, spread, store, where_less
 
 __all__ = ["merge_few_rows", "merge_rows"]
 
@@ -14,7 +15,7 @@ _ZERO, _ONE, _LOWEST = as_real(0), as_real(1), LIMITS.min
 _N_VECTORS = 6  # log-sum-exps, rounding errors and weights of both sides
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def _two_sum(a, b):
     """Return a sum and its rounding error."""
     total = a + b
@@ -49,7 +50,7 @@ def _merge_sums(room):
     store(where_less(merged - merged, one, lost, spread(_ZERO)), room + VECTOR_BYTES)  # inf - inf is NaN
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def _copy(source, target, n):
     """Copy at most `LANES` numbers."""
     if n == LANES:
@@ -71,7 +72,7 @@ _READ_ONLY = tuple(types.Array(REAL, ndim, "A", readonly=True) for ndim in (3, 2
 _SIGNATURE = void(REAL[:, :, :], REAL[:, :], REAL[:, :], *_READ_ONLY)
 
 
-@compiled(_SIGNATURE)
+@linked(_SIGNATURE)
 def merge_rows(out, lse, rest, part_out, part_lse, part_rest):
     """Merge a partial result into another of the same rows, in place, as `cqs.partial.merge_into` does.
 

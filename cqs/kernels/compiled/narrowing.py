@@ -7,7 +7,8 @@ from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import FLOAT16
 
-from .vectors import HAS_FLOAT16, LANES, compiled, pointer
+from .decorators import compiled
+from .vectors import HAS_FLOAT16, LANES, pointer
 
 __all__ = ["HAS_FLOAT16", "round_rows"]
 

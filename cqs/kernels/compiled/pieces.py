@@ -11,6 +11,7 @@ from numba.extending import intrinsic, register_jitable
 
 from cqs.schedule.scratch import TILE_WIDTH
 
+from .decorators import compiled_for_amx
 from .number import ITEM
 from .reading import ROW, copy_rows
 from .vectors import (
@@ -20,7 +21,6 @@ from .vectors import (
     VECTOR_BYTES,
     VECTOR_TYPE,
     any_less,
-    compiled_for_amx,
     load,
     pointer,
     spread,

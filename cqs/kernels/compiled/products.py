@@ -15,9 +15,10 @@ from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 
+from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
-from .vectors import FLOAT, HAS_32_REGISTERS, LANES, VECTOR, VECTOR_BYTES, compiled, load_vector, pointer, spread_value
+from .vectors import FLOAT, HAS_32_REGISTERS, LANES, VECTOR, VECTOR_BYTES, load_vector, pointer, spread_value
 
 __all__ = ["multiply", "multiply_ahead"]
 
@@ -121,7 +122,7 @@ def _n_beside(n_vectors):
     return -(-n_vectors // 2) if _MOST_VECTORS < n_vectors < 2 * _MOST_VECTORS else min(n_vectors, _MOST_VECTORS)
 
 
-@compiled(void(*[int64] * 10, boolean))
+@linked(void(*[int64] * 10, boolean))
 def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds):
     """Write the product of two matrices to `c`, or add it to `c`.
 
@@ -153,7 +154,7 @@ def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, 
         a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
 
 
-@compiled(void(*[int64] * 10, boolean, int64, types.UniTuple(int64, 2)))
+@linked(void(*[int64] * 10, boolean, int64, types.UniTuple(int64, 2)))
 def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds, kind, ahead):
     """Do what `multiply` does, with the same result, and prefetch some memory meanwhile.
 

@@ -9,8 +9,9 @@ from numba.extending import intrinsic, register_jitable
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
 from cqs.schedule.scratch import LINE_BYTES, PANEL
 
+from .decorators import compiled, linked
 from .number import ITEM, OWN_KIND, REAL, as_real
-from .vectors import LANES, VECTOR_BYTES, compiled, load, load_bfloat16, load_float16, pointer, spread, store, transpose
+from .vectors import LANES, VECTOR_BYTES, load, load_bfloat16, load_float16, pointer, spread, store, transpose
 
 __all__ = [
     "COPIED",
@@ -113,7 +114,7 @@ def _number(address, kind):
     return -number if bits & np.uint16(0x8000) else number
 
 
-@compiled(void(int64, int64, int64, int64, REAL, int64, int64))
+@linked(void(int64, int64, int64, int64, REAL, int64, int64))
 def copy_row(row, item_bytes, kind, width, factor, target, target_width):
     """Copy a row, times a factor, and fill the target with zeros up to `target_width`."""
     is_half = kind in (FLOAT16, BFLOAT16) and item_bytes == _HALF
@@ -134,7 +135,7 @@ def copy_row(row, item_bytes, kind, width, factor, target, target_width):
         write(_ZERO, target + d * ITEM)
 
 
-@compiled(void(*[int64] * 6))
+@linked(void(*[int64] * 6))
 def copy_rows(rows, row_bytes, n_rows, width, target, target_row):
     """Copy rows whose width is a multiple of `LANES`. Source and target have row strides in bytes."""
     for i in range(n_rows):
@@ -170,7 +171,7 @@ def is_contiguous(rows):
     return 0 < rows.item_bytes <= ITEM and rows.row_bytes == rows.width * rows.item_bytes
 
 
-@compiled(types.UniTuple(int64, 3)(types.NamedUniTuple(int64, len(Rows._fields), Rows), int64, int64, int64))
+@linked(types.UniTuple(int64, 3)(types.NamedUniTuple(int64, len(Rows._fields), Rows), int64, int64, int64))
 def readable(rows, room, room_width, access):
     """Return the address, row stride in bytes and dtype from which to read some `Rows`.
 
@@ -193,7 +194,7 @@ def readable(rows, room, room_width, access):
     return room, room_row, OWN_KIND
 
 
-@compiled(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64))
+@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64))
 def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows):
     """Copy the queries of some lanes to consecutive rows, times a factor. Lanes are numbered head by head, row by row.
 
@@ -216,7 +217,7 @@ def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
         store(spread(_ZERO), target)
 
 
-@compiled(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64, int64))
+@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64, int64))
 def pack_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows, panel):
     """Write the queries of some lanes side by side to a panel. `rows` is a buffer for `copy_queries`."""
     copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows)

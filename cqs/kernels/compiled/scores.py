@@ -6,11 +6,12 @@ from numba import boolean, int64, types, void
 from cqs.kernels.numba.scores import Change
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
+from .decorators import inlined, linked
 from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, REAL, as_real
 from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
-from .vectors import LANES, VECTOR_BYTES, compiled, inlined, load, spread, store, transpose, where_less
+from .vectors import LANES, VECTOR_BYTES, load, spread, store, transpose, where_less
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_scores"]
 
@@ -37,7 +38,7 @@ def change_of_head(change, of_heads, slopes, head):
     )  # fmt: skip
 
 
-@compiled(void(int64, int64, int64, REAL, REAL))
+@linked(void(int64, int64, int64, REAL, REAL))
 def _scale(tile, n_keys, n_vectors, factor, cap):
     """Multiply products by a factor, and apply the soft cap."""
     times, most, inverse = spread(factor), spread(cap), spread(_ONE / cap if cap != _ZERO else _ONE)
@@ -50,7 +51,7 @@ def _scale(tile, n_keys, n_vectors, factor, cap):
             store(score, place)
 
 
-@compiled(void(int64, int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64, int64))
 def _subtract_distances(tile, n_keys, n_vectors, slopes, distances):
     """Subtract slope times distance for each lane and key, given each lane's slope and distance from the first key."""
     zero = spread(_ZERO)
@@ -62,7 +63,7 @@ def _subtract_distances(tile, n_keys, n_vectors, slopes, distances):
             store(load(place) - times * distance, place)
 
 
-@compiled(void(int64, int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64, int64))
 def _add_rows(tile, n_keys, n_vectors, rows, square):
     """Add rows of numbers, one for each lane, to the columns of a tile."""
     for n in range(n_vectors):
@@ -73,7 +74,7 @@ def _add_rows(tile, n_keys, n_vectors, rows, square):
                 store(load(place) + load(square + i * VECTOR_BYTES), place)
 
 
-@compiled(void(int64, int64, int64, int64))
+@linked(void(int64, int64, int64, int64))
 def _add_to_keys(tile, n_keys, n_vectors, numbers):
     """Add one number for each key to its row of a tile."""
     for i in range(n_keys):
@@ -83,7 +84,7 @@ def _add_to_keys(tile, n_keys, n_vectors, numbers):
             store(load(place) + number, place)
 
 
-@compiled(void(CHANGE_TYPE, int64, int64, int64, int64, int64, int64, int64, int64))
+@linked(void(CHANGE_TYPE, int64, int64, int64, int64, int64, int64, int64, int64))
 def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room):
     """Turn a tile of products into scores, in place.
 

@@ -1,10 +1,11 @@
 """Attention of a block of queries to some keys: tiles of scores become weights, and are multiplied by values."""
 
-from numba import boolean, int64, njit, void
+from numba import boolean, int64, void
 from numba.extending import register_jitable
 
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
+from .decorators import compiled, inlined, linked, of_vectors
 from .dots import are_few, is_of_few, score_few
 from .functions import LIFT, lifted_exp2
 from .hiding import (
@@ -25,7 +26,7 @@ from .products import multiply_ahead
 from .reading import COPIED, HALVES_IN_PLACE, IN_PLACE, ROW, is_contiguous, locate, read, readable
 from .rounding import round_small_to_zero
 from .scores import change_scores
-from .vectors import LANES, VECTOR_BYTES, any_less, compiled, inlined, load, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
@@ -36,7 +37,7 @@ _MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of
 _ENOUGH = as_real(8)  # weights may reach 2^8 before the maximum is raised
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def _largest(scores, n_keys, top):
     """Return the maximum score in each lane of a vector. Four running maxima keep the dependency chains short."""
     a, b, c, d = top, top, top, top
@@ -53,7 +54,7 @@ def _largest(scores, n_keys, top):
     return where_less(a, c, c, a)
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def raise_tops(scores, n_keys, times, top, total, factor):
     """Raise the maxima of a vector of lanes where the scores of a tile exceed them by much.
 
@@ -72,13 +73,13 @@ def raise_tops(scores, n_keys, times, top, total, factor):
     return grew
 
 
-@njit(nogil=True, forceinline=True)
+@of_vectors
 def compared(tops):
     """Return the numbers to subtract from scores: the maxima, or 0 where they are -inf, since -inf - -inf is NaN."""
     return where_less(tops, spread(_LOWEST), spread(_ZERO), tops)
 
 
-@compiled(int64(int64, int64, int64, REAL, int64, int64, int64))
+@linked(int64(int64, int64, int64, REAL, int64, int64, int64))
 def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
     """Turn a tile of scores into weights, and add them to the totals.
 
@@ -114,7 +115,7 @@ def fill(address, n, number):
         store(spread(number), place)
 
 
-@compiled(void(int64, int64, int64, boolean))
+@linked(void(int64, int64, int64, boolean))
 def fold(sums, kept, n, adds):
     """Move sums to `kept`, or add them to it, and reset them to 0."""
     for place in range(0, n * ITEM, VECTOR_BYTES):
@@ -125,7 +126,7 @@ def fold(sums, kept, n, adds):
         store(spread(_ZERO), sums + place)
 
 
-@register_jitable
+@linked(void(int64, PANEL_TYPE, int64, int64))
 def _rescale_sums(sums, panel, factors, grew):
     lower, width = spread(_LOWER), panel.width
     for n in range(PANEL // LANES):

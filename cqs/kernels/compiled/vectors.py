@@ -9,13 +9,12 @@ import operator
 import platform
 
 from llvmlite import ir
-from numba import boolean, int64, njit, types
+from numba import boolean, int64, types
 from numba.core.registry import cpu_target
 from numba.extending import intrinsic, models, overload, register_model
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32
 
-from .loading import QuickCache
 from .number import IS_DOUBLE, ITEM, OWN_KIND, REAL
 
 __all__ = [
@@ -31,9 +30,6 @@ __all__ = [
     "VECTOR_TYPE",
     "all_less",
     "any_less",
-    "compiled",
-    "compiled_for_amx",
-    "inlined",
     "interleaved",
     "load",
     "load_bfloat16",
@@ -62,37 +58,6 @@ FLOAT = ir.DoubleType() if IS_DOUBLE else ir.FloatType()
 VECTOR = ir.VectorType(FLOAT, LANES)
 INTEGERS = ir.VectorType(ir.IntType(8 * ITEM), LANES)  # the bits of numbers
 _SINGLES, _INTEGERS_32 = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(ir.IntType(32), LANES)
-
-
-def compiled(signature, is_short=False):
-    """Compile a function for one signature, and cache the result on disk.
-
-    Functions with `is_short`, which take a few microseconds, keep the GIL. If they released it, another thread could
-    take it, and the caller would wait until that thread releases it again.
-    """
-
-    def decorate(function):
-        dispatcher = njit(nogil=not is_short, error_model="numpy")(function)
-        dispatcher._cache = QuickCache(function)  # where `cache=True` has Numba's own
-        dispatcher.compile(signature)
-        dispatcher.disable_compile()
-        return dispatcher
-
-    return decorate
-
-
-def compiled_for_amx(signature):
-    """Do what `compiled` does if there is AMX. Otherwise, nothing but a test calls the function, and compiles it."""
-    return compiled(signature) if HAS_AMX_TILES else njit(nogil=True, error_model="numpy")
-
-
-def inlined(function):
-    """Inline a function into its callers. For large functions, and functions that call them, with one or two callers.
-
-    A function that is compiled for a signature is compiled again within each of its callers, and each of theirs. Numba
-    cannot inline calls with `*arguments`.
-    """
-    return njit(nogil=True, inline="always")(function)
 
 
 class _VectorType(types.Type):

@@ -3,10 +3,11 @@
 import numpy as np
 from numba import float32, int64, njit, void
 
+from .decorators import compiled_for_amx
 from .functions import lifted_exp2
 from .pieces import TILE_BYTES, in_steps, split_pair
 from .reading import ROW, read, write
-from .vectors import LANES, VECTOR_BYTES, compiled_for_amx, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, load, spread, store
 
 __all__ = ["WORK_BYTES", "begin_weighing", "weigh_next", "weigh_rest"]
 
