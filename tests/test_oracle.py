@@ -12,6 +12,7 @@ from problems import DTYPES
 import cqs
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks import Causal, Mask, NoMask, Random
+from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.forward import EVALUATIONS, Rows
 from cqs.oracle.judging import judge_out
 from cqs.testing import assert_exact, reference_attention
@@ -262,3 +263,12 @@ def test_the_reference_is_named_if_an_option_is_unknown() -> None:
     x = np.ones((1, 4, 2))
     with pytest.raises(TypeError, match=r"reference_attention\(\) got an unexpected keyword argument 'causal'"):
         reference_attention(x, x, x, causal=True)
+
+
+@pytest.mark.parametrize("shift", [0.3, np.inf, -np.inf, np.nan])
+def test_arithmetic_in_long_double_is_that_of_numpy(shift: float) -> None:
+    a, b = (np.random.default_rng(0).standard_normal(shape).astype(np.longdouble) for shape in ((2, 5, 9), (1, 9, 4)))
+    a[0, :3, 0], shifts = [-np.inf, np.inf, np.nan], np.full((5, 1), shift, np.longdouble)
+    with np.errstate(all="ignore"):
+        np.testing.assert_array_equal(matmul(a, b), a @ b)
+        np.testing.assert_array_equal(shifted_exp(a, a[..., 1:2], shifts), np.exp(a - a[..., 1:2] - shifts))

@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
+from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, levels_of, smallest_normal
 from cqs.problem import DTYPES, dtype_name
@@ -89,6 +90,14 @@ def _finite(x: Floats) -> Floats:
     return np.where(np.isfinite(x), x, 0)
 
 
+class _Softmax(NamedTuple):
+    """What an evaluation makes of its scores."""
+
+    weights: Floats
+    slopes: Any  # derivatives of the soft cap at the scores, or 1
+    lse: Floats
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class BackwardFormula:
     """Inputs of the gradient formula. Heads are arranged as (G, H / G), where the second axis shares keys.
@@ -137,7 +146,8 @@ class BackwardFormula:
         """Evaluate in higher precision; return the gradients, and the sums of the magnitudes of their terms."""
         wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
         side = _Evaluation(self.q.astype(wide_dtype), 1.0, self.scale)
-        return self._gradients(side), self._gradients(side, of_magnitudes=True)
+        softmax = self._softmax(side)
+        return self._gradients(side, softmax), self._gradients(side, softmax, of_magnitudes=True)
 
     def plain(self, n: int = EVALUATIONS) -> list[list[Floats]]:
         """Evaluate n times in the dtype of scores, with weights computed from the log-sum-exp as in a backward pass.
@@ -153,9 +163,13 @@ class BackwardFormula:
             near = q if i < 2 else np.nextafter(q, towards)
             for_q, for_scores = ((1.0, self.scale), (self.scale, 1.0))[i % 2]
             side = _Evaluation(near, for_q, for_scores)
-            if lse is not None:
-                evaluations.append(self._gradients(side, lse))
-            lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
+            if lse is None:
+                lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
+                continue
+            softmax = self._softmax(side, lse)
+            evaluations.append(self._gradients(side, softmax))
+            lse = softmax.lse
+            del softmax  # before the next is made
         return evaluations
 
     def evaluated(self, exact: tuple[list[Floats], list[Floats]], n: int, dtypes: list[Any]) -> list[Evaluated]:
@@ -174,7 +188,7 @@ class BackwardFormula:
         if self.out is None or self.lse is None:
             return None
         side = _Evaluation(self.q.astype(self._dtype), 1.0, self.scale)
-        (k, v, dout, dlse), (weights, slopes) = self._inputs(side), self._weights(side)
+        (k, v, dout, dlse), (weights, slopes, _) = self._inputs(side), self._softmax(side)
         with np.errstate(all="ignore"):
             out, lse = self.out.astype(v.dtype), _finite(self.lse).astype(v.dtype)
             sizes = np.maximum(abs(out), smallest_normal(self.out.dtype))
@@ -206,7 +220,7 @@ class BackwardFormula:
         """
         side = _Evaluation(self.q.astype(self._dtype), 1.0, self.scale)
         k, v, dout, dlse = self._inputs(side)
-        weights, slopes = self._weights(side)
+        weights, slopes, _ = self._softmax(side)
         out = weights @ v if self.out is None else self.out.astype(v.dtype)
         dweights, scale = dout @ v.swapaxes(-1, -2) + dlse, side.q.dtype.type(self.scale)
 
@@ -235,35 +249,34 @@ class BackwardFormula:
         """Return the scaled scores, and the scores after all changes and the mask."""
         q, dtype = side.q, side.q.dtype.type
         with np.errstate(all="ignore"):
-            products = (q * dtype(side.for_q)) @ self.k.astype(q.dtype).swapaxes(-1, -2)
-            scores = dtype(side.for_scores) * products
-            return scores, np.where(self.visible, self.change(scores).astype(q.dtype), -np.inf)
+            scores = matmul(q * dtype(side.for_q), self.k.astype(q.dtype).mT)
+            scores *= dtype(side.for_scores)
+            return scores, np.where(self.visible, self.change(scores).astype(q.dtype, copy=False), -np.inf)
 
     def _inputs(self, side: _Evaluation) -> tuple[Floats, Floats, Floats, Any]:
         """Return keys, values and the gradients of the output and of the log-sum-exp, in the dtype of an evaluation."""
         k, v, dout = (x.astype(side.q.dtype) for x in (self.k, self.v, self.dout))
         return k, v, dout, 0 if self.dlse is None else self.dlse.astype(side.q.dtype)
 
-    def _weights(self, side: _Evaluation, lse: Floats | None = None) -> tuple[Floats, Any]:
-        """Return the weights, and the derivatives of the soft cap at the scores."""
+    def _softmax(self, side: _Evaluation, lse: Floats | None = None) -> _Softmax:
+        """Return the weights, relative to another evaluation's `lse` if that is given; see `plain`."""
         scores, changed_scores = self._scores(side)
         shift, logarithm = self._shift_and_logarithm(changed_scores)
         with np.errstate(all="ignore"):
             slopes = 1 if self.softcap is None else 1 / np.cosh(scores / scores.dtype.type(self.softcap)) ** 2
-            weights = np.exp((changed_scores - shift) - unseeing(np, logarithm))
+            shifts = shift, unseeing(np, logarithm)
             if lse is not None:
                 is_recovered = coarse_rows(lse) & (lse == shift + logarithm)
-                weights = np.where(is_recovered, weights, np.exp(changed_scores - unseeing(np, lse)))
-            return weights, slopes
+                shifts = np.where(is_recovered, shifts[0], unseeing(np, lse)), np.where(is_recovered, shifts[1], 0)
+            return _Softmax(shifted_exp(changed_scores, *shifts), slopes, shift + logarithm)
 
-    def _gradients(self, side: _Evaluation, lse: Floats | None = None, of_magnitudes: bool = False) -> list[Floats]:
+    def _gradients(self, side: _Evaluation, softmax: _Softmax, of_magnitudes: bool = False) -> list[Floats]:
         """Evaluate the formula, or with `of_magnitudes` the same sums over the magnitudes of all terms."""
-        q, (k, v, dout, dlse) = side.q, self._inputs(side)
-        weights, slopes = self._weights(side, lse)
+        q, (k, v, dout, dlse), (weights, slopes, _) = side.q, self._inputs(side), softmax
         if of_magnitudes:
             q, k, v, dout, dlse = map(abs, (q, k, v, dout, dlse))
         with np.errstate(all="ignore"):
-            dweights = dout @ v.swapaxes(-1, -2)
+            dweights = matmul(dout, v.mT)
             if self.out is None:
                 mean = (weights * dweights).sum(-1, keepdims=True)
             else:
@@ -277,8 +290,8 @@ class BackwardFormula:
     ) -> list[Floats]:
         """Return dq, dk, dv and perhaps dbias from the gradients of scores and of the scaled products before a cap."""
         of_bias = [] if self.bias_shape is None else [_summed(dscores, self.bias_shape, self.is_relative)]
-        by_key = dproducts.swapaxes(-1, -2) @ q, weights.swapaxes(-1, -2) @ dout
-        return [scale * (dproducts @ k), scale * by_key[0].sum(-3), by_key[1].sum(-3), *of_bias]
+        by_key = matmul(dproducts.mT, q), matmul(weights.mT, dout)
+        return [scale * matmul(dproducts, k), scale * by_key[0].sum(-3), by_key[1].sum(-3), *of_bias]
 
     def _shift_and_logarithm(self, scores: Floats) -> tuple[Floats, Floats]:
         """Return two terms of each row's log-sum-exp, `(..., T, 1)`: -inf in all without visible scores or sinks."""
@@ -289,7 +302,7 @@ class BackwardFormula:
         top = top if sinks is None else np.maximum(top, sinks)
         shift = np.where(top == -np.inf, 0, top)
         with np.errstate(all="ignore"):
-            total = np.exp(scores - shift).sum(-1, keepdims=True)
+            total = shifted_exp(scores, shift).sum(-1, keepdims=True)
             return shift, np.log(total if sinks is None else total + np.exp(sinks - shift))
 
 

@@ -12,6 +12,7 @@ from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespac
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.masks import Mask
+from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats, Integers
@@ -172,7 +173,7 @@ class Rows:
                 v = self.v[..., keys, :].astype(dtype)
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
-                    weights = np.exp(scores - shifts[i])
+                    weights = shifted_exp(scores, shifts[i])
                     totals[i] += weights.sum(-1, keepdims=True)
                     weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(dtype)
                     sums[i] += self._weighted(weights, v, keys)
@@ -187,7 +188,7 @@ class Rows:
         """Return `weights @ v`, where values that a query does not see do not matter even if they are not finite."""
         is_finite = np.isfinite(v)
         if is_finite.all():
-            return weights @ v
+            return matmul(weights, v)
         visible = np.ones((1, 1), bool) if self.mask.hides_nothing else self.visible(np.arange(keys.start, keys.stop))
         seen = np.broadcast_to(visible, weights.shape).astype(v.dtype)
         # the number of values by which a sum becomes NaN, infinity and minus infinity
@@ -216,7 +217,8 @@ class Rows:
         visible = None if self.mask.hides_nothing else self.visible(positions)
         for side in sides:
             for_k, for_scores = k.dtype.type(side.for_k), k.dtype.type(side.for_scores)
-            scores = for_scores * (side.q @ (k * for_k).swapaxes(-1, -2))
+            scores = matmul(side.q, (k if for_k == 1 else k * for_k).mT)
+            scores *= for_scores
             scores = scores if self.change is None else self.change(positions, scores).astype(scores.dtype, copy=False)
             yield scores if visible is None else np.where(visible, scores, -np.inf)
 
