@@ -11,7 +11,7 @@ from kernel_calls import arrays_of, strips
 import cqs
 from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.kernels.numpy_threads import Call, attend
-from cqs.masks import NoMask
+from cqs.masks import NoMask, Ranges
 from cqs.partial import Partial
 from cqs.testing import assert_exact
 
@@ -92,3 +92,20 @@ def test_keys_of_strips_that_share_a_call_are_copied_once_if_they_are_few() -> N
     assert not Call(q, chunks, (150,) * 3, 0.5, region, result, 1 << 14).are_keys_joined
     whole = Call(q, chunks, (150,) * 3, 0.5, Region(region.queries, region.keys), result, 2 << 20)
     assert not whole.are_keys_joined
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_rows_that_see_nothing_need_no_second_pass(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("cqs.kernels.numpy_unit._running_maximum")
+    mask = Ranges([0, 0, 400, 9], [500, 0, 500, 20])  # the third sees nothing of the first blocks
+    q, (chunk,) = arrays_of(region := Region.whole(4, 500, mask), 2, 1, dtype)
+    found = attend(q, [chunk], scale=0.1, region=region, block_bytes=2048)
+    assert_exact(found.out, q, *chunk, mask=mask, scale=0.1, lse=found.lse)
+
+
+@pytest.mark.parametrize("key", [0, 250, 499])
+def test_a_row_whose_only_weight_underflows_is_not_taken_for_blind(key: int) -> None:
+    q, k = np.array([[[0], [0], [-900]]], np.float32), np.ones((1, 500, 1), np.float32)
+    region = Region.whole(3, 500, Ranges([0, 0, key], [500, 0, key + 1]))
+    found = attend(q, [KeyChunk(k, k)], scale=1, region=region, block_bytes=2048)
+    assert (found.out[0, 1:, 0].tolist(), found.lse[0, 1:].tolist()) == ([0, 1], [-np.inf, -900])

@@ -183,7 +183,7 @@ class Call:
         load = _BlockLoader(self, rows, keys, self._scaled(q, work), blocks, work)
         shape = (q.shape[0], q.shape[1] * q.shape[2], out.shape[-1])
         buffers = [work.buffer(name, shape, out.dtype, self.most_rows * shape[-1]) for name in ("out", "product")]
-        sums, divisor, *logs = attend_unit(load, len(blocks), UnitBuffers(*buffers))
+        sums, divisor, *logs = attend_unit(load, len(blocks), UnitBuffers(*buffers), self.region.is_masked)
         np.divide(sums.reshape(out.shape), divisor.reshape(lse.shape), out=out)
         lse[...], rest[...] = (x.reshape(lse.shape) for x in logs)
 

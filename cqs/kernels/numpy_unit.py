@@ -10,11 +10,10 @@ from math import isfinite, log
 from typing import NamedTuple, Protocol
 
 import numpy as np
-import numpy.typing as npt
 
 from cqs.kernels.weighted_sum import sum_of_not_finite
 from cqs.partial import log_sum
-from cqs.types import Floats
+from cqs.types import Booleans, Floats
 
 __all__ = ["UnitBuffers", "attend_unit"]
 
@@ -28,7 +27,7 @@ class LoadBlock(Protocol):
         Its scores `(G, R, C)` may be overwritten. Its values are arrays `(G, c, E)`, whose c add up to C.
         """
 
-    def visible(self, n: int) -> npt.NDArray[np.bool_]:
+    def visible(self, n: int) -> Booleans:
         """Return which scores of the n-th block are visible, `(R, C)`."""
 
 
@@ -52,7 +51,9 @@ _ALIKE = 2.0**30  # tiny weights are negligible if all values are between 2^-30 
 _SMALL = 2.0**-40
 
 
-def attend_unit(load: LoadBlock, n_blocks: int, work: UnitBuffers) -> tuple[Floats, Floats, Floats, Floats]:
+def attend_unit(
+    load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bool
+) -> tuple[Floats, Floats, Floats, Floats]:
     """Attend to every block.
 
     Parameters
@@ -63,6 +64,8 @@ def attend_unit(load: LoadBlock, n_blocks: int, work: UnitBuffers) -> tuple[Floa
         Number of blocks, at least 1.
     work : UnitBuffers
         Two buffers `(G, R, E)`.
+    is_masked : bool
+        Whether it is worth looking for rows that see no key, whose sums of 0 would otherwise count as too small.
 
     Returns
     -------
@@ -71,9 +74,12 @@ def attend_unit(load: LoadBlock, n_blocks: int, work: UnitBuffers) -> tuple[Floa
     divisor, lse, rest : array, `(G, R)`
         Divisor of these sums, and the natural log-sum-exp with its rounding error; see `Partial`.
     """
-    total = _optimistic(load, n_blocks, work)
+    total = _optimistic(load, n_blocks, work, is_masked)
     if total is not None:
-        return work.out, total, *_logarithm(total)
+        if not is_masked or total.all():
+            return work.out, total, *_logarithm(total)
+        lse, rest = _logarithm(divisor := np.where(total == 0, 1, total))
+        return work.out, divisor, np.where(total == 0, -np.inf, lse), rest
     total, top = _running_maximum(load, n_blocks, work)
     is_lost = False  # whether sums of finite values may have overflowed
     if not _is_finite(work.out):
@@ -105,11 +111,13 @@ def _logarithm(total: Floats) -> tuple[Floats, Floats]:
     return rounded, (wide - rounded).astype(total.dtype)
 
 
-def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers) -> Floats | None:
+def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bool) -> Floats | None:
     """Sum weights and weighted values without a maximum; return the sums of weights, or None if they may be inexact."""
     out, product = work.out, work.product
+    is_blind: Booleans | bool = is_masked  # which rows have seen no key so far: for these, a sum of 0 is exact
     for n in range(n_blocks):
         weights, values = load(n)
+        is_blind = _still_blind(is_blind, weights)
         _exponentiate(weights, values)
         sums = weights @ np.ones(weights.shape[-1], out.dtype)  # row sums by BLAS, which is faster
         if n == 0:
@@ -120,8 +128,17 @@ def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers) -> Floats | N
         else:
             total += sums
             _weigh(weights, values, out, product, adds=True)
-    is_exact = total.min() >= _LEAST_SUM and total.max() < np.inf and _is_finite(out)
+    least = (total if is_blind is False else total + is_blind).min()
+    is_exact = least >= _LEAST_SUM and total.max() < np.inf and _is_finite(out)
     return total if is_exact else None
+
+
+def _still_blind(is_blind: Booleans | bool, scores: Floats) -> Booleans | bool:
+    """Return which of the blind rows have only scores of -inf, or False if none has. One column often shows that."""
+    if is_blind is False or not (is_blind & (scores[..., scores.shape[-1] // 2] == -np.inf)).any():
+        return False
+    still: Booleans = is_blind & (scores.max(axis=-1) == -np.inf)
+    return still
 
 
 def _exponentiate(scores: Floats, values: Sequence[Floats]) -> None:
@@ -197,9 +214,7 @@ def _weigh(weights: Floats, values: Iterable[Floats], out: Floats, product: Floa
         first += piece.shape[1]
 
 
-def _add_what_is_not_finite(
-    out: Floats, weights: Floats, values: Sequence[Floats], visible: npt.NDArray[np.bool_]
-) -> None:
+def _add_what_is_not_finite(out: Floats, weights: Floats, values: Sequence[Floats], visible: Booleans) -> None:
     """Add infinite and NaN values to the rows that see them, and to no other row."""
     first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
     for piece in values:
