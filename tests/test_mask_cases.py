@@ -12,6 +12,8 @@ import cqs
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, NoMask, Sinks, SlidingWindow
 from cqs.masks.algebra import cases_of
 from cqs.masks.cases import Cases
+from cqs.schedule.layout import _visible_pairs
+from cqs.schedule.task import group
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -75,3 +77,17 @@ def test_counting_asks_one_query_of_a_block_for_its_edges(join: Any, monkeypatch
     expected = below + diagonal if join is and_ else layout.sum() * size**2 + n * (n + 1) // 2 - below - diagonal
     assert join(Blocks(layout, size), Causal()).count(range(n), range(n)) == expected
     assert sum(asked) < 3 * n // size
+
+
+@given(mask=masks | st.builds(or_, rules, rules.map(invert)), W=st.integers(2, 9))
+def test_tiles_are_balanced_by_their_visible_pairs(mask: Mask, W: int) -> None:
+    mask, groups = mask.bind((B,), H, N, N), [group(g, W, N) for g in range(W)]
+    seen = pairs(mask).sum((0, 1)) * np.prod(mask.lead) // (B * H)
+    assert _visible_pairs(mask, groups).tolist() == [
+        [seen[g.tokens][:, h.tokens].sum() for h in groups] for g in groups
+    ]
+
+
+@given(rule=st.sampled_from([Causal(), Causal(-7), SlidingWindow(20, 3, 5)]), rows=runs, cols=runs)
+def test_a_block_of_a_band_has_the_pairs_of_its_diagonals(rule: Mask, rows: range, cols: range) -> None:
+    assert np.array_equal(rule.block(rows, cols), pairs(rule)[0, 0][rows][:, cols])

@@ -56,6 +56,14 @@ def test_the_gap_between_the_sinks_of_some_rows_and_the_windows_of_others_is_not
         assert (tables is None) == (period == 2)
 
 
+def test_many_narrow_gaps_are_computed() -> None:
+    """To ask the mask about each run of keys took eight times as long as attention without a mask."""
+    n = 6400
+    starts = np.random.default_rng(0).integers(0, n, n)
+    region = Region.whole(n, n, Ranges(starts, starts + 8) | SlidingWindow(9))
+    assert tables_of_steps(region, [n], [range(n - 64, n)], 10**6, 1 << 15) is not None
+
+
 def times_computed(region: Region, table: Tables) -> np.ndarray:
     """Return how often a table shows each pair of query and key."""
     times, keys = np.zeros((N, N), int), np.arange(N)

@@ -70,7 +70,9 @@ def _in_vectors(rows: range, most: int, lanes: int) -> list[range]:
     >>> list(map(len, _in_vectors(range(287), 64, 1))), list(map(len, _in_vectors(range(287), 64, 16)))
     ([57, 57, 58, 57, 58], [48, 64, 48, 64, 63])
     """
-    step = lanes if lanes <= most < len(rows) else 1
+    if 0 < len(rows) <= most:
+        return [rows]
+    step = lanes if lanes <= most else 1
     return [rows[cut.start * step : cut.stop * step] for cut in even_cuts(-(-len(rows) // step), most // step)]
 
 

@@ -45,7 +45,8 @@ class _Pair(Mask):
     @property
     def lead(self) -> tuple[int, ...]:
         """Shape to which the `lead` of both masks broadcasts."""
-        return np.broadcast_shapes(self.left.lead, self.right.lead)
+        left, right = self.left.lead, self.right.lead
+        return np.broadcast_shapes(left, right) if left and right else left or right
 
     @property
     def is_shared(self) -> bool:
@@ -92,10 +93,6 @@ class _Pair(Mask):
         """Return the edges of both masks."""
         return np.concatenate([self.left.edges(queries), self.right.edges(queries)], axis=1)
 
-    def count(self, rows: range, cols: range) -> int:
-        """Count inside and outside the blocks of block-sparse parts, if any; else pair by pair or by segments."""
-        return count_by_cases(self, cases_of(self), rows, cols)
-
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
         pending = [self.right, self.left]
@@ -127,6 +124,18 @@ class _Pair(Mask):
         if len(open_parts) < 2:
             return Coverage.PARTIAL if open_parts else coverage
         return self._of_all(open_parts)._compared(rows, cols, decisive)
+
+    def _counted(self, rows: range, cols: range, decisive: Coverage) -> int:
+        """Count by one mask where the other is the same for all pairs, else by `count_by_cases`."""
+        n_heads = math.prod(self.lead)
+        if self.has_edges:  # else classifying could take as long as counting
+            for mask, other in ((self.left, self.right), (self.right, self.left)):
+                coverage = mask.classify(rows, cols)
+                if coverage is decisive:
+                    return n_heads * len(rows) * len(cols) if decisive is Coverage.FULL else 0
+                if coverage is not Coverage.PARTIAL:
+                    return other.count(rows, cols) * (n_heads // max(math.prod(other.lead), 1))
+        return count_by_cases(self, cases_of(self), rows, cols)
 
     def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
         """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
@@ -191,20 +200,7 @@ class And(_Pair):
 
     def count(self, rows: range, cols: range) -> int:
         """Return the count of one mask where the other hides nothing, else count what both show."""
-        alone = self._alone(rows, cols)
-        if alone is None:
-            return _Pair.count(self, rows, cols)
-        return alone.count(rows, cols) * (math.prod(self.lead) // max(math.prod(alone.lead), 1))
-
-    def _alone(self, rows: range, cols: range) -> Mask | None:
-        """Return the mask that decides alone about a rectangle, because the other hides all of it or nothing."""
-        if not self.has_edges:  # classifying could take as long as counting
-            return None
-        for mask, other in ((self.left, self.right), (self.right, self.left)):
-            coverage = mask.classify(rows, cols)
-            if coverage is not Coverage.PARTIAL:
-                return mask if coverage is Coverage.EMPTY else other
-        return None
+        return self._counted(rows, cols, decisive=Coverage.EMPTY)
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the intersection of what the masks reach."""
@@ -250,6 +246,10 @@ class Or(_Pair):
     def classify(self, rows: range, cols: range) -> Coverage:
         """Classify by both masks, and compare pairs only if that is not conclusive. O(1), or O(rows) for comparing."""
         return self._classified(rows, cols, decisive=Coverage.FULL)
+
+    def count(self, rows: range, cols: range) -> int:
+        """Return the count of one mask where the other shows nothing, else count what either shows."""
+        return self._counted(rows, cols, decisive=Coverage.FULL)
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the masks reach."""

@@ -55,8 +55,20 @@ class NoMask(Mask):
         return len(rows) * len(cols)
 
 
+class _Band(Aligned):
+    """Base class of masks that depend only on j - i."""
+
+    def block(self, rows: range, cols: range) -> Booleans:
+        """Return `visible` for a rectangle, by evaluating one pair of each diagonal."""
+        n_rows, n_cols = rows.stop - rows.start, cols.stop - cols.start
+        if min(n_rows, n_cols) < 2:
+            return Mask.block(self, rows, cols)
+        diagonals = self.visible(np.array([rows.start]), np.arange(cols.start - n_rows + 1, cols.stop))
+        return np.ndarray((n_rows, n_cols), bool, diagonals, offset=n_rows - 1, strides=(-1, 1)).copy()
+
+
 @dataclass(frozen=True, slots=True)
-class Causal(Aligned):
+class Causal(_Band):
     """Query i sees the keys j <= i + offset.
 
     Parameters
@@ -115,7 +127,7 @@ class Causal(Aligned):
 
 
 @dataclass(frozen=True, slots=True)
-class SlidingWindow(Aligned):
+class SlidingWindow(_Band):
     """Query i sees the keys i + offset - left <= j <= i + offset + right.
 
     Parameters

@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from cqs.caching import lazy_property
 from cqs.masks import Causal, Mask
+from cqs.masks.algebra import operands_of
 from cqs.masks.runs import merged
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
@@ -64,6 +65,7 @@ class QuorumLayout:
         return range(self.n_tokens) if i == self.n_tasks - 1 else range(0)
 
 
+_ROWS_A_COUNT = 256  # rows that are passed over in about the time that even a quick count of a tile takes
 _MOST_BALANCED = 200  # most workers whose W^2 tiles are counted and assigned one by one
 
 
@@ -112,8 +114,16 @@ def _visible_pairs(mask: Mask, groups: Sequence[Group]) -> npt.NDArray[np.int64]
     for g in groups:
         reached = mask.reach(g.tokens, range(groups[-1].stop))  # a tile may hold many of these runs
         for met in merged([range(bisect_right(starts, x.start) - 1, bisect_left(starts, x.stop)) for x in reached]):
-            pairs[g.index, met] = [mask.count(g.tokens, groups[h].tokens) for h in met]
+            pairs[g.index, met] = _counts(mask, g.tokens, groups[met.start : met.stop])
     return pairs
+
+
+def _counts(mask: Mask, rows: range, keys: Sequence[Group]) -> npt.ArrayLike:
+    """Count the visible pairs of adjacent tiles. A combination of rules may need a pass over the rows for each."""
+    if operands_of(mask) and mask.is_shared and not mask.query_step and len(rows) <= _ROWS_A_COUNT * (len(keys) - 1):
+        cuts = np.array([keys[0].start, *(h.stop for h in keys)])
+        return np.diff(mask.counts_before(rows, range(keys[0].start, keys[-1].stop), cuts))
+    return [mask.count(rows, h.tokens) for h in keys]
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from cqs.kernels.region import Region
 from cqs.masks import Mask, NoMask
 from cqs.masks.algebra import cases_of
 from cqs.masks.cases import Cases
+from cqs.masks.runs import MOST_GAP
 from cqs.masks.spans import all_spans, most_spans
 from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
@@ -31,7 +32,7 @@ __all__ = ["StepBytes", "least_rows", "step_bytes", "tables_of_steps"]
 _FAR = np.iinfo(np.int64).max
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
 _COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
-_MOST_GAPS = 1024  # keys per block; to compute more in vain takes longer than to ask the mask about each block
+_WIDE_GAP = 1024  # keys; to compute more in vain takes longer than to ask the mask about a block or a run of keys
 
 
 def least_rows(region: Region) -> int:
@@ -174,21 +175,23 @@ def _layers(cases: Cases, queries: Integers, cols: range, heights: Integers) -> 
     for case, is_inside in zip(cases.shown, (True, False), strict=False):
         if (spans := all_spans(case, queries, cols)) is None:
             return None
-        if case.arrays and spans.shape[1] > 1 and _n_in_gaps(spans, heights) > _MOST_GAPS * len(heights):
+        if case.arrays and spans.shape[1] > 1 and _has_wide_gaps(spans, heights):
             return None
         of_cases.append(spans)
         are_inside += [is_inside] * spans.shape[1]
     return np.concatenate(of_cases, axis=1), are_inside
 
 
-def _n_in_gaps(spans: Integers, heights: Integers) -> int:
-    """Count the keys between the spans of a layer that no row of a block sees in it, over all layers and blocks."""
-    n_keys, blocks = 0, np.repeat(np.arange(len(heights)), heights)
+def _has_wide_gaps(spans: Integers, heights: Integers) -> bool:
+    """Whether it pays to skip the keys between the spans of a layer that no row of a block sees in it."""
+    n_keys, n_gaps, blocks = 0, 0, np.repeat(np.arange(len(heights)), heights)
     for starts, stops in zip(*spans, strict=True):
         block = blocks[is_seen := starts < stops]
         starts, stops = (x[np.lexsort((x, block))] for x in (starts[is_seen], stops[is_seen]))
-        n_keys += int((starts[1:] - stops[:-1])[block[1:] == block[:-1]].clip(0).sum())
-    return n_keys
+        gaps = (starts[1:] - stops[:-1])[block[1:] == block[:-1]]
+        skipped = gaps[gaps > MOST_GAP]
+        n_keys, n_gaps = n_keys + int(skipped.sum()), n_gaps + len(skipped)
+    return n_keys > _WIDE_GAP * max(len(heights), n_gaps)
 
 
 def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
