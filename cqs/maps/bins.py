@@ -84,8 +84,10 @@ def distinct(numbers: Integers) -> tuple[Integers, Integers]:
     >>> distinct(np.array([2, 2, 5]))
     (array([2, 5]), array([2, 1]))
     """
-    firsts = np.flatnonzero(np.diff(numbers, prepend=-1))
-    return numbers[firsts], np.diff(firsts, append=len(numbers))
+    is_cut = np.ones(len(numbers) + 1, bool)  # before each number, and after the last
+    is_cut[1:-1] = numbers[1:] != numbers[:-1]
+    (cuts,) = is_cut.nonzero()
+    return numbers[cuts[:-1]], cuts[1:] - cuts[:-1]
 
 
 def block_index(rows: Integers, columns: Integers) -> tuple[Any, Any]:

@@ -144,8 +144,10 @@ def _held(quorums: CyclicQuorumSet, n_tokens: int) -> list[int]:
 
 def _bars(ax: Any, values: Any) -> None:
     W = len(values)
-    edge = {"edgecolor": "white", "lw": 0.3} if W <= _MOST_EDGED else {"edgecolor": KINDS[4], "lw": 0.7}
-    ax.bar(range(W), values, width=0.8 if W <= MOST_LABELLED else 1.0, color=KINDS[4], **edge)
+    if W <= _MOST_EDGED:
+        ax.bar(range(W), values, width=0.8 if W <= MOST_LABELLED else 1.0, color=KINDS[4], edgecolor="white", lw=0.3)
+    else:  # one shape, as thousands take seconds to draw; its edge shows bars that are thinner than a pixel
+        ax.stairs(values, np.arange(W + 1) - 0.5, fill=True, facecolor=KINDS[4], edgecolor=KINDS[4], lw=0.7)
     ax.set(xlim=(-0.7, W - 0.3), ylim=(0, 1.3 * (max(values, default=0) or 1)))
     if W <= _MOST_NUMBERED:
         ax.set_xticks(range(W))

@@ -166,11 +166,10 @@ class CyclicQuorumSet:
         return self._index(name, value, "a group")
 
     def _index(self, name: str, value: int, noun: str) -> int:
-        rule = f"be {noun} in 0..{self.modulus - 1}"
         try:
             index = operator.index(value)
         except TypeError:
             index = -1
         if not 0 <= index < self.modulus:
-            raise QuorumError.of(name, rule, repr(value), "reduce it modulo W")
+            raise QuorumError.of(name, f"be {noun} in 0..{self.modulus - 1}", repr(value), "reduce it modulo W")
         return index

@@ -77,7 +77,10 @@ def primitive_polynomial(p: int, d: int) -> tuple[int, ...]:
     order = p**d - 1
     cofactors = [order // prime for prime in prime_factors(order)]
     identity = np.eye(d, dtype=np.int64)
+    of_norms = [(p - 1) // prime for prime in prime_factors(p - 1)]
     for polynomial in _by_terms(p, d):
+        if any(pow((-1) ** d * polynomial[-1], n, p) == 1 for n in of_norms):
+            continue  # the norm of a generator generates the non-zero elements of GF(p)
         x = companion(polynomial, p)
         if np.array_equal(_power(x, order, p), identity) and not any(
             np.array_equal(_power(x, n, p), identity) for n in cofactors
