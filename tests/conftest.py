@@ -16,9 +16,9 @@ from command_line import Run
 from fake_cupy import Machine, install
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from threadpoolctl import ThreadpoolController
 
 import cqs
-from cqs.backend.blas import blas_libraries
 from cqs.cli import main
 from cqs.machine import total_memory
 from cqs.schedule.plan_cache import forget_plans
@@ -32,6 +32,7 @@ settings.register_profile("long", max_examples=3000, derandomize=False, **_COMMO
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "default"))
 
 os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, and not that of the current directory
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "12")  # their idle threads must not spin while other tests run
 
 # Output must not depend on the terminal that the tests run in, nor on whether there is one
 os.environ["TERM"] = "xterm-256color"
@@ -43,6 +44,16 @@ for name in ("COLUMNS", "FORCE_COLOR", "NO_COLOR", "TTY_COMPATIBLE", "TTY_INTERA
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     """Start no more processes for `-n auto` than fit in memory: with PyTorch and JAX, each needs more than 1 GiB."""
     return min((yield), max((total_memory() or 16 << 30) // (3 << 30), 2))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Do not look for garbage among the millions of objects that imports make."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -129,13 +140,18 @@ def h5py() -> Any:
     return pytest.importorskip("h5py")
 
 
+@pytest.fixture(scope="module")
+def loaded_blas() -> ThreadpoolController:
+    return ThreadpoolController().select(user_api="blas")
+
+
 @pytest.fixture
-def nothing_is_left_behind() -> Iterator[None]:
+def nothing_is_left_behind(loaded_blas: ThreadpoolController) -> Iterator[None]:
     """Check that no thread outlives the test, except those of Zarr and of our pool, and that BLAS is as before."""
-    threads, libraries = set(threading.enumerate()), blas_libraries()
+    threads, libraries = set(threading.enumerate()), loaded_blas.info()
     yield
     assert {t for t in threading.enumerate() if not t.name.startswith(("zarr", "asyncio", "cqs-compute"))} <= threads
-    assert blas_libraries()[: len(libraries)] == libraries
+    assert loaded_blas.info() == libraries
 
 
 @pytest.fixture(scope="module")

@@ -71,7 +71,7 @@ class Page:
         """Return an empty chain of mouse and keyboard actions."""
         from selenium.webdriver import ActionChains
 
-        return ActionChains(self.driver)
+        return ActionChains(self.driver, duration=0)
 
     @property
     def focused(self) -> str:

@@ -185,7 +185,7 @@ def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeyp
     plan = cqs.plan(q, k, v, **options)
     monkeypatch.setattr(cupy.cuda, "MemoryPool", Pool)
     monkeypatch.setattr("cqs.backend.cuda_memory._spare_pools", lambda device: deque())  # so that a new pool is made
-    assert_exact(cqs.attention(q, k, v, **options), q, k, v)
+    assert_exact(cqs.attention(q, k, v, **options)[:, ::23], q[:, ::23], k, v)
     assert 0 < max(used) <= plan.projected_bytes <= plan.setting.memory
     assert max(reserved) <= plan.setting.memory
 

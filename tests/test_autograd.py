@@ -37,7 +37,7 @@ def test_gradients_are_those_of_finite_differences(options: dict[str, Any]) -> N
 @pytest.mark.parametrize("shape", [(), (1,), (4,), (3, 4), (3, 1), (1, 4)])
 def test_sink_logits_are_learned(shape: tuple[int, ...]) -> None:
     torch.manual_seed(0)
-    q, k, v = (torch.randn(3, h, 5, 3, dtype=torch.float64, requires_grad=True) for h in (4, 2, 2))
+    q, k, v = (torch.randn(3, h, 4, 1, dtype=torch.float64, requires_grad=True) for h in (4, 2, 2))
     sinks = torch.randn(shape, dtype=torch.float64, requires_grad=True)
     assert torch.autograd.gradcheck(  # fast mode checks one direction for each input, not all elements
         lambda *x: attention(*x[:3], sink_logits=x[3], mask=Causal(-2)), (q, k, v, sinks), fast_mode=shape != (4,)

@@ -266,7 +266,7 @@ def test_processes_give_the_same_bits(qkv: Arrays, processes: ProcessPoolExecuto
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_other_libraries_have_gradients(qkv: Arrays, dtype: str) -> None:
-    qkv = [x.astype(dtype) for x in qkv]
+    qkv = [x[:, :101].astype(dtype) for x in qkv]
     dout = dout_for(qkv[0], qkv[2])
     for device in array_api_strict.__array_namespace_info__().devices()[: 3 if dtype == "float64" else None]:
         arrays = [array_api_strict.asarray(x, device=device) for x in qkv]

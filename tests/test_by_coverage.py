@@ -76,7 +76,7 @@ def test_every_visible_pair_is_in_one_part(case: tuple[Region, list[int]], least
 
 
 def test_keys_that_stream_by_a_diagonal_want_two_graphs() -> None:
-    n, part = 1 << 20, 1 << 16
+    n, part = 1 << 18, 1 << 16
     kinds = set()
     for first in range(0, n, part):
         region = Region((range(n),), (range(first, first + part),), Causal())

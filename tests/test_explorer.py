@@ -116,18 +116,18 @@ def test_owners_loads_quorums_and_tokens_agree_with_the_plan(page, W, mask, work
 
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize(("W", "mask", "worker"), _CHOICES)
-@pytest.mark.parametrize("strategy", ["cqs", "tiles", "ring"])
-def test_what_the_schemes_move_agrees_with_their_plans(page, W, mask, worker, strategy):
+def test_what_the_schemes_move_agrees_with_their_plans(page, W, mask, worker):
     W = min(W, 60)  # counting the W^2 tiles of the ring is slow
-    found = page.open(f"W={W}&mask={mask}").figures["schemes"][strategy]
-    plan = export.plan_of(W, mask, strategy)
-    moved, loads = plan.traffic, plan.loads()
-    assert (found["read"], found["passed"]) == (moved.read, moved.passed)
-    assert (found["results"], found["written"]) == (moved.results, moved.written)
-    assert found["unevenness"] == pytest.approx(max(loads) * W / sum(loads), rel=1e-12)
-    needed = [{*task.query_groups, *task.key_groups} for task in plan.tasks()]
-    tokens = [len(set().union(*(group.tokens for group in groups))) for groups in needed]
-    assert found["mostTokens"] == max(tokens)
+    schemes = page.open(f"W={W}&mask={mask}").figures["schemes"]
+    for strategy in ("cqs", "tiles", "ring"):
+        found, plan = schemes[strategy], export.plan_of(W, mask, strategy)
+        moved, loads = plan.traffic, plan.loads()
+        assert (found["read"], found["passed"]) == (moved.read, moved.passed)
+        assert (found["results"], found["written"]) == (moved.results, moved.written)
+        assert found["unevenness"] == pytest.approx(max(loads) * W / sum(loads), rel=1e-12)
+        needed = [{*task.query_groups, *task.key_groups} for task in plan.tasks()]
+        tokens = [len(set().union(*(group.tokens for group in groups))) for groups in needed]
+        assert found["mostTokens"] == max(tokens)
 
 
 @pytest.mark.parametrize("W", [7, 31, 133])

@@ -12,7 +12,8 @@ jax = pytest.importorskip("jax")
 
 _SHARDED = """
 import os
-os.environ |= {"XLA_FLAGS": "--xla_force_host_platform_device_count=2", "NPROC": "16", "JAX_PLATFORMS": "cpu"}
+flags = os.environ.get("XLA_FLAGS", "") + " --xla_force_host_platform_device_count=2"
+os.environ |= {"XLA_FLAGS": flags, "NPROC": "16", "JAX_PLATFORMS": "cpu"}
 import jax, jax.numpy as jnp, numpy as np
 from jax.sharding import PartitionSpec as P
 import cqs.jax

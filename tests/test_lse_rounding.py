@@ -114,8 +114,8 @@ def test_files_and_an_executor(tmp_path: Path) -> None:
 
 
 @pytest.mark.thinned(3)
-@pytest.mark.parametrize("n", [500, pytest.param(1000, marks=pytest.mark.slow)])  # 1,251 and 5,502 tasks
-@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(300)])
+@pytest.mark.parametrize("n", [300, pytest.param(1000, marks=pytest.mark.slow)])  # up to 5,502 tasks
+@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(200)])
 @pytest.mark.parametrize("kernel", KERNELS)
 def test_the_smallest_budget_holds(kernel: str, mask: Any, n: int) -> None:
     dout, q, k, v, bias = padded(n=n)

@@ -22,7 +22,7 @@ sys.path.insert(0, str(ROOT / "docs"))  # contains `building`
 from building.needs import is_there  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
-TEXT = (ROOT / "LICENSE").read_text(encoding="utf-8")[:800]  # longer than the window of ModernBERT
+TEXT = (ROOT / "LICENSE").read_text(encoding="utf-8")[:800]
 
 
 def loaded(name: str, kind: str = "AutoModel") -> Any:
@@ -60,7 +60,8 @@ def near(found: Any, expected: Any) -> None:
     ],
 )
 def test_texts_of_different_lengths(name: str) -> None:
-    model, tokens = loaded(name), tokens_of(name, TEXT, TEXT[:200])
+    model, tokens = loaded(name), tokens_of(name, TEXT[:500], TEXT[:200])
+    assert tokens["input_ids"].shape[1] > 80  # the window of ModernBERT has 64 keys on each side
     found, expected = by_both(model, lambda: model(**tokens).last_hidden_state)
     is_text = tokens["attention_mask"].bool()
     near(found[is_text], expected[is_text])

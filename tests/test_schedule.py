@@ -273,7 +273,7 @@ def test_quorums_for_cross_attention_are_refused() -> None:
         Scheduler(workers=7, strategy="cqs").plan(problem_of(50, 60))
 
 
-@pytest.mark.parametrize("W", [201, 223, 1000])
+@pytest.mark.parametrize("W", [201, 223, pytest.param(1000, marks=pytest.mark.slow)])
 def test_any_number_of_workers_is_served_by_quorums_and_by_a_grid(W: int) -> None:
     for strategy in ("cqs", "tiles"):
         plan = Scheduler(workers=W, strategy=strategy).plan(problem_of(2 * W, 2 * W))

@@ -16,6 +16,7 @@ from fake_cupy.pinned import PinnedMemoryPool
 
 _LIBRARIES = ("cupy", "cupyx", "cupy_backends", "array_api_compat.cupy")
 _CACHES = ("array_api_compat.common", "cqs.backend", "cqs.kernels", "cqs.engines", "cqs.machine")
+_unrelated: set[str] = set()  # names of all other modules
 
 
 def install(monkeypatch: pytest.MonkeyPatch, n_devices: int = 2, memory: int = 1 << 30, eager: bool = False) -> Machine:
@@ -59,10 +60,17 @@ class _Traces(dict[str, Any]):
         del self._machine.allocators, self._machine.pinned_pool, self._machine.pinned_allocator  # they keep it alive
 
 
+def _imported() -> dict[str, ModuleType]:
+    """Return the modules that the fake concerns. Each name is looked at once: with the peers, there are thousands."""
+    names = sorted(set(sys.modules) - _unrelated)
+    _unrelated.update(name for name in names if not name.startswith(_LIBRARIES + _CACHES))
+    return {name: sys.modules[name] for name in names if name not in _unrelated}
+
+
 def _take_out() -> dict[str, ModuleType]:
     """Remove CuPy, real or fake, and array_api_compat's wrapper of it from `sys.modules`; return these modules."""
     below = tuple(f"{name}." for name in _LIBRARIES)
-    taken = {name: module for name, module in sys.modules.items() if f"{name}.".startswith(below)}
+    taken = {name: module for name, module in _imported().items() if f"{name}.".startswith(below)}
     for name in taken:
         del sys.modules[name]
     compat = sys.modules.get("array_api_compat")
@@ -73,7 +81,7 @@ def _take_out() -> dict[str, ModuleType]:
 
 def _clear_caches() -> None:
     """Clear caches that depend on CuPy: its array classes, whether it can be imported, and its kernels."""
-    for name, module in list(sys.modules.items()):
+    for name, module in _imported().items():
         if name.startswith(_CACHES):
             for clear in _clearing(module):
                 clear()
