@@ -126,23 +126,27 @@ class _Pair(Mask):
         return self._of_all(open_parts)._compared(rows, cols, decisive)
 
     def _counted(self, rows: range, cols: range, decisive: Coverage) -> int:
-        """Count by one mask where the other is the same for all pairs, else by `count_by_cases`."""
-        n_heads = math.prod(self.lead)
-        if self.has_edges:  # else classifying could take as long as counting
-            for mask, other in ((self.left, self.right), (self.right, self.left)):
-                coverage = mask.classify(rows, cols)
-                if coverage is decisive:
-                    return n_heads * len(rows) * len(cols) if decisive is Coverage.FULL else 0
-                if coverage is not Coverage.PARTIAL:
-                    return other.count(rows, cols) * (n_heads // max(math.prod(other.lead), 1))
-        return count_by_cases(self, cases_of(self), rows, cols)
+        """Count by those of the parts that are not known to be the same for all pairs."""
+        open_parts, n_heads, area = [], math.prod(self.lead), len(rows) * len(cols)
+        for mask in self.parts():
+            is_quick = mask.has_edges and (_is_simple(mask) or not mask.query_step)  # to classify, beside counting
+            coverage = mask.classify(rows, cols) if is_quick else Coverage.PARTIAL
+            if coverage is decisive:
+                return n_heads * area * (decisive is Coverage.FULL)
+            if coverage is Coverage.PARTIAL:
+                open_parts.append(mask)
+        if not open_parts:
+            return n_heads * area * (decisive is Coverage.EMPTY)
+        rest = self._of_all(open_parts) if len(open_parts) > 1 else open_parts[0]
+        n = count_by_cases(rest, cases_of(rest), rows, cols) if len(open_parts) > 1 else rest.count(rows, cols)
+        return n * (n_heads // max(math.prod(rest.lead), 1))
 
     def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
         """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
         open_parts, is_slow = [], len(rows) * len(cols) > _FEW_PAIRS or not self.has_edges
         for mask in self.parts():
-            is_simple = not isinstance(mask.mask if isinstance(mask, Not) else mask, _Pair)  # else it asks its parts
-            coverage = mask.classify(rows, cols) if is_slow and is_simple and mask.has_edges else Coverage.PARTIAL
+            is_asked = is_slow and mask.has_edges and _is_simple(mask)  # else it asks its parts
+            coverage = mask.classify(rows, cols) if is_asked else Coverage.PARTIAL
             if coverage is decisive:
                 return np.full((len(rows), len(cols)), decisive is Coverage.FULL)
             if coverage is Coverage.PARTIAL:
@@ -352,6 +356,10 @@ class Not(Mask):
     def count(self, rows: range, cols: range) -> int:
         """Return the area of the rectangle minus the pairs that are visible under the mask."""
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
+
+
+def _is_simple(mask: Mask) -> bool:
+    return not isinstance(mask.mask if isinstance(mask, Not) else mask, _Pair)
 
 
 def operands_of(mask: object) -> tuple[Mask, ...]:

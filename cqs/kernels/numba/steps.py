@@ -32,7 +32,7 @@ __all__ = ["StepBytes", "least_rows", "step_bytes", "tables_of_steps"]
 _FAR = np.iinfo(np.int64).max
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
 _COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
-_WIDE_GAP = 1024  # keys; to compute more in vain takes longer than to ask the mask about a block or a run of keys
+_BLOCK_COST, _GAP_COST = 1024, 512  # keys that are computed while the mask is asked about a block, or a run after a gap
 
 
 def least_rows(region: Region) -> int:
@@ -191,7 +191,7 @@ def _has_wide_gaps(spans: Integers, heights: Integers) -> bool:
         gaps = (starts[1:] - stops[:-1])[block[1:] == block[:-1]]
         skipped = gaps[gaps > MOST_GAP]
         n_keys, n_gaps = n_keys + int(skipped.sum()), n_gaps + len(skipped)
-    return n_keys > _WIDE_GAP * max(len(heights), n_gaps)
+    return n_keys > max(_BLOCK_COST * len(heights), _GAP_COST * n_gaps)
 
 
 def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
