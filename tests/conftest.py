@@ -1,6 +1,7 @@
 import gc
 import multiprocessing
 import os
+import signal
 import sys
 import threading
 from collections.abc import Generator, Iterator
@@ -17,6 +18,7 @@ from fake_cupy import Machine, install
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from threadpoolctl import ThreadpoolController
+from time_limit import pytest_addoption, pytest_configure  # noqa: F401
 
 import cqs
 from cqs.cli import main
@@ -132,6 +134,14 @@ def real_qkv() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
     with resources.as_file(resources.files(cqs) / "data" / "text_qkv_4096.npz") as path, np.load(path) as arrays:
         return arrays["q"], arrays["k"], arrays["v"]
+
+
+@pytest.fixture
+def ctrl_c_is_heard() -> Iterator[None]:
+    """Let SIGINT raise KeyboardInterrupt. It is ignored if a script runs the tests in the background."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
 
 
 @pytest.fixture

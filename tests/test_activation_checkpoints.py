@@ -15,6 +15,7 @@ from torch.utils import checkpoint  # noqa: E402
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif(not hasattr(checkpoint, "create_selective_checkpoint_contexts"), reason="an old PyTorch")
 @pytest.mark.parametrize("dropout_p", [0.0, 0.3])
 @pytest.mark.parametrize("workers", [1, 16])

@@ -61,6 +61,7 @@ def test_whatever_the_scale(kernel: str, scale: float) -> None:
             assert error_of(cqs.attention(q, k, v, scale=scale, workers=workers, kernel=kernel), v) <= of_one + 2e-7
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("score", SCORES)
 @pytest.mark.parametrize("kernel", ["blockwise", "reference"])

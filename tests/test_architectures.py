@@ -91,6 +91,7 @@ def example_of(kind: str) -> tuple[Any, dict[str, Any], Any]:
     pytest.skip(f"no small model runs: {reason}")
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_outputs_are_those_of_the_models_own_attention(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

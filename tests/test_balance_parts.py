@@ -160,6 +160,7 @@ def test_windows_of_any_width_are_within_five_percent_where_a_search_is(
     assert_even_where_reachable(W, n, mask, window(W, n, width, causal))
 
 
+@pytest.mark.lengthy
 @given(
     W=st.integers(2, 40),
     size=st.integers(64, 160),

@@ -70,6 +70,7 @@ def test_attention_agrees_with_torch_under_the_array_of_all_pairs(kernel: str, s
         assert not out[~sighted].any()
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("strategy", ["cqs", "tiles"])
@@ -142,6 +143,7 @@ def test_a_memory_budget_holds(kernel: str, size: int, window: int, tmp_path: Pa
     assert peak <= plan.projected_bytes <= 16 << 20
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("join", [and_, or_])
 def test_a_memory_budget_holds_if_rows_see_other_parts_of_many_small_blocks(join: Any, tmp_path: Path) -> None:
     rng, n_queries, n_keys = np.random.default_rng(0), 128, 1 << 15

@@ -216,6 +216,7 @@ def test_more_heads_move_no_more_than_each_head_by_itself(tokens: int) -> None:
     assert eight.traffic.moved <= 8 * one.traffic.moved
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kernel", ["numpy", "numba"])
 def test_larger_blocks_do_not_take_the_room_of_queries(kernel: str) -> None:
     from cqs.schedule import Scheduler
@@ -348,6 +349,7 @@ def test_a_job_gets_more_tasks_than_usual_if_its_budget_needs_them(job: Path) ->
     assert plan.projected_bytes <= 8 * MIB
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("T", [7 * 128, 7 * 128 + 1])
 def test_queries_of_small_strips_that_are_joined_are_counted(T: int, tmp_path: Path) -> None:
     options = {"workers": 7, "kernel": "numpy", "engine": LocalEngine(1)}

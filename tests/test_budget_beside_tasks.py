@@ -40,6 +40,7 @@ class Computed:
         return self._array[index].copy()
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("shapes", "options"),
     [

@@ -43,6 +43,7 @@ MASKS: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("kernel", "value", "name"), [*product(["auto", "numpy"], [1.0], MASKS), ("auto", np.nan, "scattered")]
 )
@@ -97,6 +98,7 @@ def test_padding_is_recognised_by_all_of_its_keys() -> None:
     assert padding_of(seen) is None
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kernel", ["numpy", "blockwise"])
 def test_many_rows_are_merged_a_part_at_a_time(kernel: str, tmp_path: Path) -> None:
     options = {"workers": 3, "mask": SlidingWindow(3), "kernel": kernel, "memory": 64 * MIB}

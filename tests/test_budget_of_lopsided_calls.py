@@ -59,15 +59,18 @@ def test_wide_values_that_are_not_finite(kernel: str, memory: float | None) -> N
     holds(forward(ones(1, 1, 2), ones(1, 1024, 2), v, kernel=kernel), memory)
 
 
+@pytest.mark.lengthy
 def test_merging_one_query_of_many_heads() -> None:
     holds(forward(ones(1024, 8, 2), ones(1, 8, 2), ones(1, 8, 2048), kernel="numpy", strategy="cqs"))
 
 
+@pytest.mark.lengthy
 def test_rounding_one_query_of_many_heads() -> None:
     q, k, v = (ones(*shape, dtype="float16") for shape in [(1024, 2, 2), (1, 8, 2), (1, 8, 2048)])
     holds(forward(q, k, v, kernel="numpy"))
 
 
+@pytest.mark.lengthy
 def test_sink_logits_of_many_entries() -> None:
     k = ones(32768, 1, 2, 2)
     holds(forward(ones(32768, 32, 1, 2), k, k, sink_logits=ones(32)), 3)

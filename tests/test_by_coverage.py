@@ -100,6 +100,7 @@ MASKS = {
 }
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 def test_a_million_rows_take_little_memory(mask: Mask) -> None:
     n = 1 << 20

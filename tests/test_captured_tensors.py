@@ -140,6 +140,7 @@ def test_nan_in_hidden_keys_stays_there() -> None:
     torch.testing.assert_close(*found)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("workers", [1, 7])
 def test_a_function_may_be_undefined_for_hidden_pairs(workers: int) -> None:
     rate, qkv = torch.ones(H, dtype=torch.float64, requires_grad=True), [x[..., :40, :] for x in inputs()]

@@ -60,6 +60,7 @@ def interrupted(process: "subprocess.Popen[bytes]", number: signal.Signals) -> t
     return out, err, time.perf_counter() - started
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     "options",
     [
@@ -96,6 +97,7 @@ _MAIN = f"{_HEARD}; import sys; from cqs.cli import main; sys.exit(main())"
 _RUN = [sys.executable, "-c", _MAIN, "run", "q.npy", "q.npy", "q.npy", "-o", "out.npy"]
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("options", [[], ["--memory", "64MiB"], ["--workers", "1"]], ids=" ".join)

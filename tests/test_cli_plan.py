@@ -186,6 +186,7 @@ print(code, used.ru_utime + used.ru_stime, peak, file=sys.stderr)
 """
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("options", ["", "--causal", "--window 4096 --causal"])
 def test_a_plan_for_a_billion_tokens_takes_2_seconds_and_200_mib(options: str) -> None:

@@ -87,6 +87,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("name", "dtype"),
     [*((name, torch.float32) for name in OPTIONS), ("rule", torch.bfloat16), ("mask", torch.float64)],

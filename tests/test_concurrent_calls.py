@@ -200,6 +200,7 @@ print("calls" if n_calls else "no calls")
 IN_A_THREAD = "with ThreadPoolExecutor(1) as pool: pool.submit(call).result()"
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("options", "how"),
     [

@@ -209,6 +209,7 @@ def too_large(moduli: Iterable[int]) -> dict[int, int]:
     return {W: n for W, n in excess.items() if n > 0}
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(5)
 @pytest.mark.parametrize("first", range(201, 206))
 def test_covers_are_small_for_every_modulus_to_1200(first: int) -> None:
@@ -227,12 +228,14 @@ def test_covers_are_small_for_every_modulus_to_20_000() -> None:
 SAMPLE = [round(4000 * 250 ** (i / 30)) for i in range(31)]  # to a million, in a geometric sequence
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("first", range(3))
 def test_covers_are_small_on_a_sample_to_a_million(first: int) -> None:
     assert too_large(SAMPLE[first::3]) == {}
 
 
+@pytest.mark.lengthy
 def test_covers_are_small_just_below_40_000() -> None:
     assert too_large([*range(39_817, 40_000, 13), 39_869, 39_921, 39_999]) == {}
 
@@ -248,6 +251,7 @@ def test_every_plane_up_to_a_million_gives_its_perfect_cover() -> None:
         assert singer(q).size == q + 1
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("q", [256, 361, 512, 729, 997])
 def test_some_large_planes_give_their_perfect_covers(q: int) -> None:
     assert difference_cover(q * q + q + 1).is_perfect
@@ -348,6 +352,7 @@ def test_more_workers_than_there_are_covers_for_are_refused() -> None:
         choose_workers(3, 10**9)
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(5)
 @pytest.mark.parametrize("first", range(2, 7))
 def test_sizes_are_never_below_the_bound(first: int) -> None:

@@ -25,6 +25,7 @@ def normal(*shapes: tuple[int, ...]) -> list[np.ndarray]:
     return [rng.standard_normal(shape, dtype=np.float32) for shape in shapes]
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("n_keys", "dtype"), [(700, "float32"), (5000, "float64")])
 def test_rows_may_be_longer_than_a_warp_and_than_a_block(device: Device, n_keys: int, dtype: str) -> None:  # noqa: F811
     inputs = Inputs(*(x.astype(dtype) for x in normal((1, 3, 4), (1, n_keys, 4), (1, n_keys, 2))))

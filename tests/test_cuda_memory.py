@@ -41,6 +41,7 @@ def test_nothing_is_held_after_a_call(machine: Machine, options: dict[str, Any],
     assert held(machine) == [0, 0, 0]
 
 
+@pytest.mark.lengthy
 def test_a_result_on_a_device_is_all_that_a_call_leaves(machine: Machine) -> None:
     import cupy
 

@@ -365,6 +365,7 @@ def normal(H: int, G: int, n: int) -> list[np.ndarray]:
     return [rng.standard_normal((heads, n, 64), dtype=np.float32) for heads in (H, G, G)]
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("memory", ["16 MiB", "20 MiB", "30 MiB"])
 def test_what_was_planned_to_fit_is_not_divided(machine: Machine, memory: str) -> None:
@@ -376,6 +377,7 @@ def test_what_was_planned_to_fit_is_not_divided(machine: Machine, memory: str) -
     assert not any(isinstance(event, TaskRetried) for event in recorder.events)
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_sums_of_arrays_on_a_device_are_not_spilled(machine: Machine, dtype: str) -> None:

@@ -29,6 +29,7 @@ def qkv() -> list[np.ndarray]:
     return [rng.standard_normal((2, 3000, 16), dtype=np.float32) for _ in range(3)]
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("what", ["slot", "fill"])
 @pytest.mark.parametrize("at", [range(1, 4), range(1, 5), range(2, 5), range(3, 6), range(4, 9)], ids=str)

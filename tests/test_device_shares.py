@@ -48,6 +48,7 @@ def lingering(seed: int, seconds: float) -> SlowDevice:
     return SlowDevice(seed, delay=0, fails=linger)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("where", ["arrays", "files"])
 def test_a_slow_device_computes_fewer_tasks(inputs: dict[str, list[Any]], where: str) -> None:
     devices, recorder = [lingering(1, 0.05), SlowDevice(2, delay=0)], Recorder()
@@ -124,7 +125,7 @@ def test_a_thread_that_is_too_far_ahead_goes_on_when_the_turns_are_closed() -> N
 
 
 @needs_unix
-@pytest.mark.usefixtures("nothing_is_left_behind")
+@pytest.mark.usefixtures("nothing_is_left_behind", "ctrl_c_is_heard")
 @pytest.mark.parametrize("kernel", ["gemm", "blockwise"])
 def test_ctrl_c_stops_all_gpus_within_their_tasks_and_waits_for_them(machine: Machine, kernel: str) -> None:
     x, begun, ended, both = np.zeros((2, 4000, 4), np.float32), [], [], threading.Barrier(2)
@@ -145,10 +146,6 @@ def test_ctrl_c_stops_all_gpus_within_their_tasks_and_waits_for_them(machine: Ma
             ended.append(scores.shape)
         return scores
 
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            cqs.attention(x, x, x, is_causal=True, backend="cupy", devices=[0, 1], kernel=kernel, score_mod=slow)
-    finally:
-        signal.signal(signal.SIGINT, before)
+    with pytest.raises(KeyboardInterrupt):
+        cqs.attention(x, x, x, is_causal=True, backend="cupy", devices=[0, 1], kernel=kernel, score_mod=slow)
     assert len(begun) == len(ended) == 1

@@ -69,6 +69,7 @@ def test_zarr(layout: tuple[Path, dict[str, Any]], tmp_path: Path, strategy: str
     holds_what_it_says(inputs, memory=mib * MIB, strategy=strategy, is_causal=True, out=out)
 
 
+@pytest.mark.lengthy
 def test_one_slice_and_one_piece_hold_what_they_say(layout: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
     folder, how = layout
     source = ZarrInput.open(folder / "q.zarr")
@@ -171,6 +172,7 @@ def test_chunks_are_read_few_times(tmp_path: Path, chunks: tuple[int, ...], mib:
     assert 3 * x.nchunks <= store.n_reads <= 8 * x.nchunks
 
 
+@pytest.mark.lengthy
 def test_what_identifies_a_job_is_read_in_small_parts(tmp_path: Path) -> None:
     shape = 8, 8192, 64
     layout = {"chunks": (1, 1024, 64), "shards": shape, "compressors": None}

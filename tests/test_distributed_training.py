@@ -70,6 +70,7 @@ distributed.destroy_process_group()
 """
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif(IS_WINDOWS, reason="uses a file that both processes open")
 def test_gradients_of_two_processes_are_those_of_one(tmp_path: Path) -> None:
     command = [sys.executable, "-c", _RANK]

@@ -163,6 +163,7 @@ def test_a_tile_that_is_cut_has_stripes_in_the_colours_of_its_owners(page, dark)
         assert np.array_equal(line[middles], palette[[part.owner for part in own]])
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("W", "mask"), [(7, "full"), (8, "causal"), (13, "packed"), (8, "window")])
 def test_a_step_is_a_task_and_a_tile_is_filled_with_the_last_of_its_parts(page, W, mask):
     page.open(f"W={W}&mask={mask}&done=0&worker=0")

@@ -17,6 +17,7 @@ ALL = Keys.CONTROL + "a" + Keys.NULL  # selects the text of a field
 # ---- controls ----
 
 
+@pytest.mark.lengthy
 def test_every_control_works_by_mouse(page):
     page.open("W=8&worker=3&done=5&d=2")
     for name, change in {
@@ -164,6 +165,7 @@ def test_a_button_that_looks_disabled_does_nothing(page):
     assert (page.state["done"], page.state["worker"]) == (20, 1)
 
 
+@pytest.mark.lengthy
 def test_it_plays_pauses_and_stops_at_the_end(page):
     page.open("W=7")
     page.at("play").click()
@@ -216,6 +218,7 @@ def test_buttons_matrix_and_answer_fit_on_a_laptop_and_the_cursor_stays_in_sight
     assert _edge(page, "tile", "bottom") - _edge(page, "play", "top") <= 768
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("width", [320, 420, 900, 1200])
 def test_the_matrix_stays_in_place_while_one_steps(page, width):
     page.emulate(width, 800).open("W=133&mask=causal&done=0")

@@ -131,6 +131,7 @@ def test_every_type_is_exact_in_one_chunk_and_in_several(device: Device, dtype: 
     inputs.check(inputs.attend(device, mask, (40, 0, 1, 60), block_bytes=30_000), mask)
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("heads", [(1, 1), (6, 6), (6, 2), (6, 1)])
 @pytest.mark.parametrize("batch", [(), (3,), (2, 1, 3), (1,)])

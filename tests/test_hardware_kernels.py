@@ -102,6 +102,7 @@ def test_gradients_that_hardware_computes_are_exact(seed: int, dtype: str, S: in
     assert_exact_gradients(gradients(*inputs), *inputs)
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("dtype", HALVES)
 @pytest.mark.parametrize("fault", ["a lost tile of values", "a wrong page of values", "a missing key"])
@@ -122,6 +123,7 @@ def test_small_faults_among_many_keys_are_found(fault: str, dtype: str) -> None:
     assert not verify_rows(out, q, k, v).passed
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("dtype", HALVES)
 def test_a_lost_tile_of_gradients_is_found(dtype: str) -> None:
     inputs = drawn(0, dtype, *4 * [(1, 1000, 128)])
@@ -218,6 +220,7 @@ def test_tensors_of_bfloat16_are_not_copied_to_be_checked() -> None:
     np.testing.assert_array_equal(as_numpy("x", x).astype(np.float32), x.float().numpy())
 
 
+@pytest.mark.lengthy
 def test_pytorch_misses_the_rule_in_16_bits_where_the_docs_say_so() -> None:
     torch = pytest.importorskip("torch")
     if not torch.__version__.startswith("2.13"):

@@ -189,6 +189,7 @@ def test_it_can_be_differentiated(arrays: Arrays, compiled: Callable[..., Any]) 
     near(found, gradients_of(lambda q, k, v, s, b: plain(q, k, v, bias=b, sinks=s, mask=mask)))
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("lead", [(), (4,), (2, 1)], ids=str)
 def test_a_table_of_distances_can_be_learned(arrays: Arrays, lead: tuple[int, ...]) -> None:
     q, k, v, dout = given(arrays, "dout")

@@ -77,6 +77,7 @@ print("equal")
 """
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif(not hasattr(jax, "set_mesh"), reason="this JAX has no `jax.set_mesh`")
 def test_arrays_may_be_divided_among_devices() -> None:
     run = subprocess.run([sys.executable, "-c", _SHARDED], capture_output=True, text=True, timeout=300, check=False)

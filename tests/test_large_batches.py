@@ -142,6 +142,7 @@ def test_a_batch_that_does_not_fit_is_cut_into_few_tasks(batch: tuple[int, ...],
     assert len(cqs.plan(x, x, x, out=tmp_path / "out.npy", memory="32 MiB")) < 300
 
 
+@pytest.mark.lengthy
 def test_planning_does_not_ask_every_entry_about_its_keys(tmp_path: Path) -> None:
     x, mask = ShapeInput((3000, 8, 512, 64), "float32"), ~KeyLengths(np.arange(3000) % 200) & Causal()
     with patch.object(KeyLengths, "at", autospec=True, side_effect=KeyLengths.at) as asked:
@@ -214,6 +215,7 @@ def test_jobs_hash_each_head_however_many_are_read_at_once(batch: tuple[int, ...
     assert contents_of(open_input("q", stored)) == sha256(of_heads).hexdigest()
 
 
+@pytest.mark.lengthy
 @pytest.mark.usefixtures("code_is_loaded")
 def test_a_job_with_many_heads_holds_its_budget(tmp_path: Path) -> None:
     x = np.ones((1500, 8, 2, 4), np.float32)

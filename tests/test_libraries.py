@@ -182,6 +182,7 @@ def _array(torch, x, like: np.ndarray) -> np.ndarray:
     return x.view(torch.int16).numpy().view(like.dtype) if like.dtype.name == "bfloat16" else x.numpy()
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("library", ["torch", "array_api_strict"])
 def test_sums_of_other_libraries_are_not_spilled(library: str) -> None:
     xp = pytest.importorskip(library)

@@ -113,9 +113,10 @@ def test_files_and_an_executor(tmp_path: Path) -> None:
         assert_close(cqs.attention_backward(*paths, lse, bias=bias, engine=engine), expected(*arrays)[:3])
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
-@pytest.mark.parametrize("n", [300, pytest.param(1000, marks=pytest.mark.slow)])  # up to 5,502 tasks
-@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(200)])
+@pytest.mark.parametrize("n", [500, pytest.param(1000, marks=pytest.mark.slow)])  # 1,251 and 5,502 tasks
+@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(300)])
 @pytest.mark.parametrize("kernel", KERNELS)
 def test_the_smallest_budget_holds(kernel: str, mask: Any, n: int) -> None:
     dout, q, k, v, bias = padded(n=n)
@@ -131,6 +132,7 @@ def test_the_smallest_budget_holds(kernel: str, mask: Any, n: int) -> None:
     assert_close(got, wanted)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_many_rows_stay_within_their_allowance(dtype: str) -> None:
     n_rows, memory = 300_000, 10 << 20

@@ -69,6 +69,7 @@ def test_no_more_is_held_than_projected(call, is_staged, has_lse, times, tmp_pat
     assert peak <= (chosen[0].projected_bytes() if has_lse else memory)  # attention may use the rest
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("shapes", "rows", "columns"),
     [
@@ -98,6 +99,7 @@ def test_the_least_that_is_named_is_enough_for_the_log_sum_exps_too(options: dic
     cqs.attention_map(q, q, rows=2, **options, memory=least_of(q, q, rows=2, **options))
 
 
+@pytest.mark.lengthy
 def test_rows_that_a_huge_bias_hides_are_computed_again_within_the_budget() -> None:
     q, k = np.zeros((8, 20_000, 1), np.float32), np.zeros((8, 10, 1), np.float32)
     options: dict[str, Any] = {"bias": np.full((1, 1), -1e9, np.float32), "rows": 1, "columns": 2}

@@ -68,6 +68,7 @@ def test_any_composition_is_exact_on_other_libraries(
     assert_exact(np.from_dlpack(out), q, k, v, mask=mask, lse=np.from_dlpack(lse))
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("library", ["numpy", "array_api_strict", "torch"])
 @given(data=st.data(), workers=workers, seed=seeds)
 def test_any_composition_is_exact_with_what_torch_lacks(
@@ -179,6 +180,7 @@ def test_poison_that_a_query_does_not_see_cannot_touch_it(
     np.testing.assert_allclose(lse[safe], np.from_dlpack(clean_lse)[safe], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 def test_poison_in_each_key_reaches_the_queries_that_see_it_and_no_other(kernel: str) -> None:
     q, k, v = arrays(0, T, T)

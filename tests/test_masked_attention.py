@@ -131,6 +131,7 @@ def test_a_mask_that_differs_between_heads_is_exact_in_every_kernel(
     assert_exact(out, q, k, v, mask=mask, scale=scale, lse=lse)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("library", ["array_api_strict", "torch"])
 def test_masks_that_differ_between_heads_work_on_other_libraries(library: str) -> None:
     xp = array_api_strict if library == "array_api_strict" else pytest.importorskip("torch")

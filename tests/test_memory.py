@@ -16,6 +16,7 @@ from cqs.schedule import Grain, Plan
 MIB = 1 << 20
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("n_threads", "workers", "N"), [(8, 57, 5_000), (4, 7, 3_000)])
 def test_small_calls_in_many_threads_are_projected(n_threads: int, workers: int, N: int) -> None:
     q, engine = np.ones((1, N, 4), np.float32), LocalEngine(n_threads)
@@ -27,6 +28,7 @@ def test_small_calls_in_many_threads_are_projected(n_threads: int, workers: int,
         assert tracemalloc.get_traced_memory()[1] <= projected
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("kernel", ["numba", "numpy"])
 @pytest.mark.parametrize(
@@ -60,6 +62,7 @@ def test_a_function_of_the_only_batch_entry_is_projected() -> None:
         assert tracemalloc.get_traced_memory()[1] <= projected
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
 def test_masks_that_are_known_pair_by_pair_are_projected(kernel: str) -> None:
     q = np.zeros((2, 1000, 32), np.float32)

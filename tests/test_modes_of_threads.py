@@ -96,6 +96,7 @@ def test_a_mask_follows_its_tensor_to_shared_memory(use: Any) -> None:
     assert np.array_equal(use(mask).array, np.tri(9))
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif(sys.platform != "linux", reason="fork is not to be relied on here")
 def test_a_forked_worker_with_several_threads_does_not_wait_for_those_of_pytorch() -> None:
     pytest.importorskip("torch")

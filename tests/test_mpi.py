@@ -49,6 +49,7 @@ def exact(is_causal: bool) -> np.ndarray:
     return weights @ v / weights.sum(-1, keepdims=True)
 
 
+@pytest.mark.lengthy
 def test_processes_share_a_job(start: Start, tmp_path: Path) -> None:
     run = start(3, "mpi4py", program("from mpi4py import MPI"))
     assert run.returncode == 0, run.stderr

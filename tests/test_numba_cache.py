@@ -45,6 +45,7 @@ def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed
     assert sorted(path.suffix for path in tmp_path.glob("cache/*/*")) == [".nbc", ".nbi"]  # the old version is gone
 
 
+@pytest.mark.lengthy
 def test_a_function_is_compiled_again_if_a_zip_file_of_cqs_has_changed(tmp_path: Path) -> None:
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "cqs.zip"), "XDG_CACHE_HOME": str(tmp_path)}
     code = "from cqs.kernels.compiled.probe import panel; print(panel())"

@@ -299,6 +299,7 @@ def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.Mo
         numba_modules.compiled.cache_clear()
 
 
+@pytest.mark.lengthy
 def test_compilation_is_announced_unless_it_is_cached(tmp_path: Path) -> None:
     code = "from cqs.kernels.numba.modules import compiled; compiled('merging')"  # takes the least time to compile
     message = "Numba compiles cqs for float32 and this type of processor. This takes 20 to 40 seconds, and is cached.\n"
@@ -323,6 +324,7 @@ def test_a_time_limit_while_code_is_loaded_reaches_the_caller(monkeypatch: pytes
     assert numba_modules.compiled("loops") is not None
 
 
+@pytest.mark.lengthy
 def test_code_is_loaded_without_the_modules_that_compile_other_code() -> None:
     code = """
 import sys, numba, numpy as np, cqs

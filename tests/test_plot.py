@@ -64,6 +64,7 @@ def test_a_picture_is_drawn_on_the_axes_given_or_on_new_ones(draw, monkeypatch: 
     fresh.figure.canvas.draw()  # fails if a label cannot be laid out
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("W", [7, 133])
 def test_nothing_of_a_picture_is_cut_off(W: int) -> None:
     quorums, plan = CyclicQuorumSet(W), make_plan(W, Causal())

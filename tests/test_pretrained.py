@@ -86,6 +86,7 @@ def test_speech() -> None:
     near(*by_both(model, lambda: model(input_features=sound, decoder_input_ids=start).last_hidden_state))
 
 
+@pytest.mark.lengthy
 def test_maps_are_the_weights_of_the_models_own_attention() -> None:
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     model, tokens = loaded(name, "AutoModelForCausalLM"), tokens_of(name, TEXT)

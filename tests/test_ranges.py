@@ -100,6 +100,7 @@ def test_bad_input_is_refused(starts: object, stops: object, error: type[CQSErro
         cqs.attention(q, q, q, mask=Ranges(starts, stops))
 
 
+@pytest.mark.lengthy
 def test_planning_a_million_ranges_stays_within_the_budget() -> None:
     tokens = np.arange(1_000_000)
     mask, x = Ranges(tokens - 2, tokens + 1), np.broadcast_to(np.float32(1), (1, len(tokens), 2))

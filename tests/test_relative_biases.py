@@ -151,6 +151,7 @@ def test_a_job_knows_the_numbers_of_its_table(qkv: Arrays, tmp_path: Path) -> No
 # The gradient
 
 
+@pytest.mark.lengthy
 @given(problem=problems(dtypes=("float32", "float64")), data=st.data(), kernel=st.sampled_from(KERNELS))
 def test_its_gradient_is_exact(problem: Problem, data: st.DataObject, kernel: str) -> None:
     heads = problem.q.shape[:-2]

@@ -33,6 +33,7 @@ def inputs_of(n_heads: int) -> list[np.ndarray]:
     return list(np.random.default_rng(0).standard_normal((3, n_heads, N, 8), dtype=np.float32))
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 @pytest.mark.parametrize(("n_heads", "workers"), [(1, 1), (8, 1), (3, 3)])
@@ -58,6 +59,7 @@ def test_heads_share_the_evaluation_of_the_mask(mask: Mask) -> None:
     assert sum(len(call.args[1]) * len(call.args[2]) for call in evaluated.call_args_list) < 1.5 * N * N
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 @pytest.mark.parametrize("mib", [3, 16])
 def test_budgets_hold(mib: int, mask: Mask, tmp_path: Path) -> None:

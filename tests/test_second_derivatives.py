@@ -120,6 +120,7 @@ def test_many_blocks_under_a_budget(way: str) -> None:
     assert_agree(way, f, partial(formula, seen=torch.ones(300, 300, dtype=torch.bool).tril(), softcap=3.0), inputs)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("options", [{}, {"dropout_p": 0.4, "seed": 1}], ids=["plain", "dropout"])
 def test_autograd_without_transforms_agrees_with_finite_differences(options: dict[str, Any]) -> None:
     """This has dual tensors, `create_graph`, and gradients that are None."""
@@ -188,6 +189,7 @@ def test_hidden_keys_have_no_effect_whatever_they_hold(way: str, softcap: float 
     torch.testing.assert_close(found[0], expected[0])
 
 
+@pytest.mark.lengthy
 def test_the_bits_depend_neither_on_threads_nor_on_processes(processes: ProcessPoolExecutor) -> None:
     inputs = numbers((3, 4, 70, 4), (3, 2, 70, 4), (3, 2, 70, 4), (70, 70), (4,))
     options = {"mask": KeyLengths([70, 9, 31]), "workers": 3}

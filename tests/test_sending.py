@@ -93,6 +93,7 @@ def test_a_task_of_some_heads_is_sent_without_the_others() -> None:
 KEYS = np.random.default_rng(0).random((1, N)) < 0.8
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     "options",
     [
@@ -128,6 +129,7 @@ OF_PAIRS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.lengthy
 @pytest.mark.thinned(4)
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("name", OF_PAIRS)

@@ -106,6 +106,7 @@ def test_results_are_exact_for_any_threads_without_asking_block_by_block(
     assert_exact_gradients(results[0][1:], dout, q, k, v, mask=mask)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("options", [{"memory": "6 MiB"}, {"memory": "16 MiB", "workers": 7, "strategy": "cqs"}])
 def test_a_budget_holds_with_the_most_spans_in_both_cases(options: dict[str, Any], tmp_path: Path) -> None:
     n, rule = 4096, STREAMING | SlidingWindow(9, 0, -100) | SlidingWindow(9, 0, 100)

@@ -70,6 +70,7 @@ def test_a_job_has_many_tasks_however_few_are_in_flight(in_flight: int, tmp_path
     assert len(cqs.plan(*[(32, 20_000, 64)] * 3, engine=engine, job=tmp_path / "job")) >= 31
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("n", [4, 6, 12, 24])
 @pytest.mark.parametrize(
     "options",
@@ -149,6 +150,7 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
 """
 
 
+@pytest.mark.lengthy
 @pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="there is no fork")
 def test_pytorch_computes_in_a_forked_process() -> None:
     pytest.importorskip("torch")

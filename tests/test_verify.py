@@ -189,6 +189,7 @@ def test_files_are_verified_as_arrays_are(tmp_path: Path, kind: str) -> None:
     assert verify_rows(wrong, *(stored[n] for n in "qkv"), is_causal=True, workers=7, n_rows=2).worst == (1, 85, 0)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kind", ["npy", "zarr paths"])
 def test_files_are_verified_in_bounded_memory(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cqs.oracle.forward, "_AREA", 1 << 16)  # blocks of 512 KiB in float64

@@ -93,6 +93,7 @@ def test_the_errors_are_those_against_pytorch_in_float64() -> None:
         assert of_one.error == pytest.approx(errors.max(), abs=1e-5)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, bfloat16])
 def test_a_block_of_queries_that_is_lost_among_many_is_found(dtype: Any) -> None:
     arrays = both_passes(*RNG.standard_normal((3, 1, 8192, 32)).astype(dtype))
@@ -185,6 +186,7 @@ def test_empty_sequences(T: int, S: int) -> None:
     assert verify_gradients(**arrays).passed == (T == S == 0)
 
 
+@pytest.mark.lengthy
 @pytest.mark.usefixtures("nothing_is_left_behind")
 @pytest.mark.parametrize(("T", "S"), [(60, 100_000), (100_000, 60)])
 def test_files_are_read_in_memory_that_does_not_grow(

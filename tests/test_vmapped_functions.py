@@ -55,6 +55,7 @@ def test_masks(name: str) -> None:
         torch.testing.assert_close(cqs.attention(X, X, X, mask=mask, workers=3), expected, atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:flex_attention called without")
 @pytest.mark.parametrize("name", SCORES)
 def test_scores(name: str) -> None:

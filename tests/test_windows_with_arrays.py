@@ -23,6 +23,7 @@ X = np.random.default_rng(0).standard_normal((1, N, 2), dtype=np.float32)
 IS_KEPT = np.arange(N)[None] != N - 1000
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("options", [{}, {"workers": 7}, {"memory": "7 MiB"}], ids=str)
 def test_a_function_is_asked_about_little_more_than_the_window(options: dict[str, Any]) -> None:
     asked = []
@@ -46,6 +47,7 @@ def test_an_array_of_keys_is_classified_by_one_row() -> None:
     assert read.call_count < 9
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("other", [Random(0.9), IS_KEPT], ids=["random", "array"])
 def test_a_budget_holds_with_streamed_keys(other: Any, tmp_path: Path) -> None:
     options = {"mask": SlidingWindow(9) & other, "memory": 6 * MIB}

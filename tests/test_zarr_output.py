@@ -53,6 +53,7 @@ def test_no_request_outlives_a_call_that_fails(tmp_path: Path) -> None:
 
 
 @needs_unix
+@pytest.mark.usefixtures("ctrl_c_is_heard")
 def test_no_chunk_is_written_after_ctrl_c(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write, written = zarr.storage.LocalStore.set, []
 
@@ -70,6 +71,7 @@ def test_no_chunk_is_written_after_ctrl_c(tmp_path: Path, monkeypatch: pytest.Mo
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.usefixtures("ctrl_c_is_heard")
 def test_a_second_ctrl_c_does_not_wait() -> None:
     def press(steps: list[int]) -> None:
         with delayed_interrupts():
