@@ -29,7 +29,7 @@ from cqs.masks import (
     Sinks,
     SlidingWindow,
 )
-from cqs.masks.mask import EvaluatedMask
+from cqs.masks.evaluated import EvaluatedMask
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Group
 from cqs.schedule.layout import QuorumLayout

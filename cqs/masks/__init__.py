@@ -4,10 +4,11 @@ from dataclasses import fields
 from typing import Any
 
 from cqs.errors import OptionError
-from cqs.masks.algebra import And, Not, Or
+from cqs.masks.algebra import And, Or
 from cqs.masks.arbitrary import Dense, Predicate
 from cqs.masks.bands import Causal, NoMask, PrefixLM, Sinks, SlidingWindow
 from cqs.masks.blocks import Blocks
+from cqs.masks.complement import Not
 from cqs.masks.conversion import LowerRight
 from cqs.masks.documents import Documents
 from cqs.masks.mask import Coverage, Mask

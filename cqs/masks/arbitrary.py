@@ -17,7 +17,8 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
-from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
+from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
+from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers

@@ -3,7 +3,7 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import fields
 from enum import Enum
 from functools import reduce
 from itertools import groupby, islice
@@ -18,12 +18,10 @@ from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
 from cqs.types import Booleans, Integers
 
 if TYPE_CHECKING:
-    from cqs.masks.algebra import And, Not, Or
+    from cqs.masks.algebra import And, Or
+    from cqs.masks.complement import Not
 
-__all__ = [
-    "MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "EvaluatedMask", "Mask", "PerHeadMask",
-    "unselected_error",
-]  # fmt: skip
+__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "unselected_error"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 MOST_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
@@ -308,55 +306,13 @@ class Mask(ABC):
         return Or(other, self)
 
     def __invert__(self) -> "Not":
-        from cqs.masks.algebra import Not
+        from cqs.masks.complement import Not
 
         return Not(self)
 
     def __bool__(self) -> NoReturn:
         rule = "not be taken for true or false, as `and`, `or`, `not` and `if` do"
         raise OptionError.of("mask", rule, str(self), "combine masks by &, | and ~")
-
-
-class EvaluatedMask(Mask):
-    """Base class of masks without edges, which are evaluated pair by pair.
-
-    A subclass that knows rectangles by a formula overrides `count`, `classify`, `reach` and `may_reach`. Otherwise, the
-    first three evaluate all pairs, and the last returns all keys.
-    """
-
-    @property
-    def has_edges(self) -> bool:
-        """False, because visibility may change anywhere."""
-        return False
-
-    def edges(self, queries: Integers) -> NoReturn:
-        """Raise an error, because there are no edges; see `has_edges`."""
-        raise AssertionError("it may change anywhere")
-
-
-@dataclass(frozen=True, slots=True)
-class PerHeadMask(EvaluatedMask):
-    """Base class of evaluated masks that may differ between all batch entries and heads."""
-
-    _full: tuple[int, ...] = field(default=(), kw_only=True, repr=False)
-
-    @property
-    def lead(self) -> tuple[int, ...]:
-        """Shape of the batch entries and heads that differ, once the mask is bound."""
-        return self._full
-
-    @property
-    def is_shared(self) -> bool:
-        """False, because every batch entry and head has a mask of its own."""
-        return False
-
-    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Return the mask with the shape of batch entries and heads."""
-        return replace(self, _full=(*batch, n_heads))
-
-    def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
-        """Raise an error, because the answer depends on the head; see `at`."""
-        raise unselected_error(self)
 
 
 def unselected_error(mask: Mask) -> OptionError:

@@ -7,7 +7,8 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.checks import fraction, true_or_false, whole_number
-from cqs.masks.mask import Coverage, EvaluatedMask, Mask, PerHeadMask
+from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
+from cqs.masks.mask import Coverage, Mask
 from cqs.types import Booleans, Integers
 
 __all__ = ["HASH_FACTORS", "HASH_SHIFTS", "ODD", "Random", "RandomPairs"]

@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from cqs.masks.algebra import And, Not, operands_of
+from cqs.masks.algebra import And, operands_of
+from cqs.masks.complement import Not
 from cqs.masks.mask import MOST_SEGMENTS, Mask
 from cqs.types import Integers
 

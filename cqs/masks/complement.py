@@ -1,0 +1,114 @@
+"""The complement of a mask."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from cqs.masks.bands import Causal, PrefixLM, Sinks
+from cqs.masks.conversion import as_mask
+from cqs.masks.mask import Coverage, Mask
+from cqs.masks.padding import KeyLengths
+from cqs.types import Booleans, Integers
+
+__all__ = ["OF_FIRST_KEYS", "Not"]
+
+# Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
+OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
+
+
+@dataclass(frozen=True, slots=True)
+class Not(Mask):
+    """Complement of a mask, written `~a`: a query sees the keys that the mask hides from it."""
+
+    mask: Mask
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "mask", as_mask("mask", self.mask))
+
+    @property
+    def arrays(self) -> tuple[npt.NDArray[Any], ...]:
+        """Arrays of the mask."""
+        return self.mask.arrays
+
+    @property
+    def lead(self) -> tuple[int, ...]:
+        """Shape of the batch entries and heads that have their own mask."""
+        return self.mask.lead
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the mask is the same for all batch entries and heads."""
+        return self.mask.is_shared
+
+    @property
+    def has_edges(self) -> bool:
+        """Whether the mask has edges."""
+        return self.mask.has_edges
+
+    @property
+    def is_aligned(self) -> bool:
+        """Whether the mask is aligned."""
+        return self.mask.is_aligned
+
+    @property
+    def query_step(self) -> int:
+        """The step of the mask."""
+        return self.mask.query_step
+
+    @property
+    def n_edges(self) -> int:
+        """Those of the mask."""
+        return self.mask.n_edges
+
+    @property
+    def has_spans(self) -> bool:
+        """Whether the mask shows every query the first keys, so that this one shows it the others."""
+        return isinstance(self.mask, OF_FIRST_KEYS)
+
+    def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
+        """Return the keys after those that the mask shows."""
+        _, stops = self.mask.spans_of(entries, queries, cols)
+        return np.stack([stops, np.full_like(stops, cols.stop)])
+
+    def at(self, index: tuple[int, ...]) -> Mask:
+        """Negate the mask of one batch entry and head."""
+        return Not(self.mask.at(index))
+
+    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
+        """Bind the mask."""
+        return Not(self.mask.bind(batch, n_heads, n_queries, n_keys))
+
+    def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
+        """Return True where the mask hides the key from the query."""
+        return ~self.mask.visible(q_idx, k_idx)
+
+    def block(self, rows: range, cols: range) -> Booleans:
+        """Return `visible` for a rectangle, from the block of the mask."""
+        return ~self.mask.block(rows, cols)
+
+    def edges(self, queries: Integers) -> Integers:
+        """Return the edges of the mask."""
+        return self.mask.edges(queries)
+
+    def classify(self, rows: range, cols: range) -> Coverage:
+        """Classify by the mask, with EMPTY and FULL exchanged."""
+        if not rows or not cols:
+            return Coverage.EMPTY
+        swapped = {Coverage.EMPTY: Coverage.FULL, Coverage.FULL: Coverage.EMPTY}
+        coverage = self.mask.classify(rows, cols)
+        return swapped.get(coverage, coverage)
+
+    def reach(self, rows: range, cols: range) -> tuple[range, ...]:
+        """Return the keys that may be seen; for padding on the left, of all batch entries at once."""
+        if not isinstance(self.mask, KeyLengths):
+            return Mask.reach(self, rows, cols)
+        part = cols[max(self.mask.seen_by_all(rows) - cols.start, 0) :]
+        return (part,) if rows and part else ()
+
+    def count(self, rows: range, cols: range) -> int:
+        """Return the area of the rectangle minus the pairs that are visible under the mask."""
+        return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
