@@ -123,3 +123,10 @@ def test_an_output_that_xarray_would_not_write_to_its_file_is_refused(way: str, 
         cqs.attention(X, X, X, out=out)
     cqs.attention(X, X, X, out=out.load(), workers=7)
     np.testing.assert_array_equal(out, cqs.attention(X, X, X, workers=7))
+
+
+def test_xarray_can_copy_an_output_to_netcdf(group: Path, tmp_path: Path) -> None:
+    pytest.importorskip("scipy")  # which writes the file
+    out = cqs.attention(X, X, X, out=zarr.open_array(group / "x"))
+    xr.open_zarr(group, chunks=None, consolidated=False).to_netcdf(tmp_path / "x.nc", engine="scipy")
+    np.testing.assert_array_equal(xr.load_dataset(tmp_path / "x.nc", engine="scipy").x, out[...])

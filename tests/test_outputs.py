@@ -60,7 +60,7 @@ def test_zarr_arrays_that_are_given(tmp_path: Path, chunks: tuple[int, ...], sha
     out.attrs["mine"] = [1, 2]
     assert cqs.attention(X, X, X, workers=7, out=out) is out
     np.testing.assert_array_equal(out[...], EXPECTED)
-    assert dict(out.attrs) == {"mine": [1, 2], "cqs": {"complete": True}}
+    assert dict(out.attrs) == {"mine": [1, 2], "cqs": '{"complete": true}'}
 
 
 @given(data=st.data())
@@ -182,7 +182,7 @@ def test_a_zarr_array_of_a_run_that_failed_is_not_taken_for_complete(tmp_path: P
     out = zarr.create_array(str(tmp_path / "x.zarr"), shape=X.shape, dtype="f4", chunks=(1, 1, 7, 4))
     with pytest.raises(RuntimeError, match="stop"):
         cqs.attention(X, X, X, workers=7, out=out, progress=stop)
-    assert out.attrs["cqs"]["complete"] is False
+    assert '"complete": false' in out.attrs["cqs"]
     with pytest.raises(SourceError, match=r"x.zarr` must be complete"):
         cqs.attention(X, X, tmp_path / "x.zarr")
     cqs.attention(X, X, X, workers=7, out=out)

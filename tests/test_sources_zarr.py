@@ -255,7 +255,7 @@ def test_an_old_zarr_is_refused(version: str, monkeypatch: pytest.MonkeyPatch, t
 def test_the_mark_is_plain_json(tmp_path: Path) -> None:
     cqs.attention(X, X, X, out=tmp_path / "out.zarr")
     description = json.loads((tmp_path / "out.zarr" / "zarr.json").read_text())
-    assert description["attributes"] == {"cqs": {"complete": True}}
+    assert description["attributes"] == {"cqs": '{"complete": true}'}
 
 
 @needs_unix  # Windows has no such names

@@ -96,7 +96,7 @@ def test_two_runs_that_write_one_array_are_noticed() -> None:
     others: list[None] = []
     with pytest.raises(OutputError, match="was written to by another run at the same time; run one after the other"):
         cqs.attention(Q, K, V, out=zarr.open_array(store), on_event=other)
-    assert zarr.open_array(store).attrs["cqs"]["complete"] is False
+    assert '"complete": false' in zarr.open_array(store).attrs["cqs"]
 
 
 def test_a_store_that_fails_is_tried_again_later_and_not_written_again() -> None:

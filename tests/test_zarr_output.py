@@ -118,7 +118,7 @@ def test_attributes_that_were_set_by_another_handle_are_kept(tmp_path: Path, ver
     zarr.open_array(tmp_path / "out").attrs["before"] = 1
     cqs.attention(X, X, X, out=out, on_event=lambda _: zarr.open_array(tmp_path / "out").attrs.update(during=2))
     attributes = dict(zarr.open_array(tmp_path / "out").attrs)
-    assert attributes == dict(out.attrs) == {"before": 1, "during": 2, "cqs": {"complete": True}}
+    assert attributes == dict(out.attrs) == {"before": 1, "during": 2, "cqs": '{"complete": true}'}
 
 
 @pytest.mark.parametrize("version", [2, 3])

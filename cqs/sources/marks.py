@@ -1,7 +1,8 @@
 """The completion mark: an attribute of an array on disk that says whether all of its rows have been written.
 
-While it is written, a Zarr array has `attrs["cqs"] = {"complete": False, "run": ID}`. An h5py dataset has the same as
-JSON text, without a run, since no other process can write it. Arrays without the mark count as complete.
+While it is written, a Zarr array has `attrs["cqs"] = '{"complete": false, "run": ID}'`. An h5py dataset has no run,
+since no other process can write it. The mark is JSON text, since HDF5 and netCDF, to which xarray may copy an array,
+have no nested attributes. Arrays without the mark count as complete.
 """
 
 import json
@@ -15,17 +16,15 @@ __all__ = ["NAME", "mark", "refuse_unfinished", "run_of"]
 NAME = "cqs"
 
 
-def mark(attributes: object, is_complete: bool, as_text: bool, **more: str) -> None:
+def mark(attributes: object, is_complete: bool, **more: str) -> None:
     """Set the completion mark, or do nothing if the array has no attributes that can be set."""
     if isinstance(attributes, MutableMapping):
-        value = {"complete": is_complete, **more}
-        attributes[NAME] = json.dumps(value) if as_text else value
+        attributes[NAME] = json.dumps({"complete": is_complete, **more})
 
 
 def run_of(attributes: Mapping[str, Any]) -> str | None:
     """Return the ID of the run that has marked a Zarr array with these attributes as incomplete, if there is one."""
-    value = attributes.get(NAME)
-    return value.get("run") if isinstance(value, Mapping) else None
+    return _mark_in(attributes).get("run")
 
 
 def refuse_unfinished(array: Any, name: str) -> None:
@@ -36,13 +35,18 @@ def refuse_unfinished(array: Any, name: str) -> None:
     SourceError
         If the array is marked as incomplete.
     """
-    attributes = getattr(array, "attrs", None)
-    value: Any = attributes.get(NAME) if isinstance(attributes, Mapping) else None
-    try:
-        value = json.loads(value) if isinstance(value, (str, bytes)) else value
-    except ValueError:
-        return
-    if isinstance(value, Mapping) and value.get("complete") is False:
+    value = _mark_in(getattr(array, "attrs", None))
+    if value.get("complete") is False:
         rule = "be complete"
         got = f'attrs["{NAME}"] = {json.dumps(dict(value))}: a run that writes it has not ended, or was broken off'
         raise SourceError.of(name, rule, got, "run it again, or remove the attribute if the array is complete")
+
+
+def _mark_in(attributes: object) -> Mapping[str, Any]:
+    """Return the entries of the mark; none if there is no mark, or the attribute is something else."""
+    value = attributes.get(NAME) if isinstance(attributes, Mapping) else None
+    try:
+        value = json.loads(value) if isinstance(value, (str, bytes)) else value
+    except ValueError:
+        return {}
+    return value if isinstance(value, Mapping) else {}

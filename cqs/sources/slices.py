@@ -324,7 +324,7 @@ class SliceOutput(OnDisk):
 
     def _mark(self, is_complete: bool) -> None:
         try:
-            mark(getattr(self.array, "attrs", None), is_complete, as_text=True)
+            mark(getattr(self.array, "attrs", None), is_complete)
         except Exception as error:
             raise OutputError(f"`out` cannot be written: {error}; open it for writing") from error
 

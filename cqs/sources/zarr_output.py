@@ -59,7 +59,7 @@ def may_replace(path: Path) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ZarrOutput(OnDisk):
-    """An existing Zarr array as output. While it is written, `attrs["cqs"]["complete"]` is False.
+    """An existing Zarr array as output. While it is written, `attrs["cqs"]` says that it is incomplete.
 
     Parameters
     ----------
@@ -190,7 +190,7 @@ class ZarrOutput(OnDisk):
     def _mark(self, attributes: Mapping[str, Any], is_complete: bool) -> None:
         """Store attributes with the mark."""
         marked = dict(attributes)
-        mark(marked, is_complete, as_text=False, **({} if is_complete else {"run": self._run}))
+        mark(marked, is_complete, **({} if is_complete else {"run": self._run}))
         try:
             self.array.attrs.put(marked)
         except Exception as error:
@@ -233,6 +233,8 @@ class ZarrFileOutput(ZarrOutput):
         """
         zarr, target = import_zarr(), Path(os.path.realpath(path))
         lock, unfinished, run = hold(target, is_directory=True), unfinished_of(target), uuid.uuid4().hex
+        attributes: dict[str, str] = {}
+        mark(attributes, is_complete=False, run=run)
         try:
             for entry in unfinished.iterdir():  # left by a killed run
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
@@ -244,7 +246,7 @@ class ZarrFileOutput(ZarrOutput):
                 compressors=None,
                 fill_value=np.nan,
                 config={"write_empty_chunks": True},  # otherwise each chunk is compared with the fill value
-                attributes={NAME: {"complete": False, "run": run}},
+                attributes=attributes,
             )
         except BaseException as error:
             shutil.rmtree(unfinished, ignore_errors=True)
