@@ -8,7 +8,8 @@ Medians of interleaved calls, for 2 heads of width 64. Layouts show 3 % of their
 
 import argparse
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 
 import numpy as np
 from cpu import describe_machine, interleaved, save
@@ -42,6 +43,9 @@ def patterns(N: int) -> dict[str, Mask]:
     def blocks(*size: int) -> Blocks:
         return Blocks(rng.random([-(-N // n) for n in size]) < 0.03, size)
 
+    def ranges(starts: np.ndarray, length: int) -> Mask:
+        return reduce(or_, [Ranges(first, first + length) for first in starts])
+
     return {
         "causal": Causal(),
         "window and sinks": window | Sinks(4),
@@ -49,6 +53,8 @@ def patterns(N: int) -> dict[str, Mask]:
         "BigBird, blocks of 16": blocks(16, 16) | local_and_global,
         "blocks for each query": blocks(1, 64) & Causal(),
         "the same, and a window": blocks(1, 64) & Causal() | window,
+        "7 x 7 pixels": ranges(np.arange(N) - 3 + 128 * np.arange(-3, 4)[:, None], 7),  # in rows of 128
+        "16 random keys": ranges(rng.integers(0, N, (16, N)), 1),
     }
 
 

@@ -17,7 +17,8 @@ import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, ShapeError
 from cqs.kernels import KERNELS, Region
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba.steps import least_rows, tables_of_steps
+from cqs.kernels.numba.heights import least_rows
+from cqs.kernels.numba.steps import tables_of_steps
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, NoMask, Ranges, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -94,7 +95,7 @@ def test_large_blocks_are_exact_in_float32_for_any_number_of_workers(kernel: str
         (Blocks(np.eye(8, dtype=bool), 50) | Causal(), True),
         ((Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70, 70)) & Causal(), True),
         (Blocks(np.eye(8, dtype=bool), 50) | Documents([200, 200]) | Sinks(20), True),
-        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20) | Sinks(9) | Sinks(8) | Sinks(7), False),
+        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20) | Sinks(9) | Sinks(8) | Sinks(7), True),
         (Causal(), False),
     ],
     ids=str,

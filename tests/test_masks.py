@@ -1,5 +1,6 @@
 """Masks classify and count rectangles as their pairs do one by one."""
 
+import functools
 import itertools
 import json
 import pickle
@@ -26,6 +27,7 @@ from cqs.masks import (
     SlidingWindow,
     mask_from_dict,
 )
+from cqs.masks.spans import cuts_of, pairs_of
 
 lengths = st.lists(st.integers(0, 20), max_size=6)
 causal = st.builds(Causal, st.integers(-40, 40))
@@ -149,6 +151,17 @@ def test_spans_are_the_keys_of_each_query_if_these_follow_each_other(mask: Mask,
         assert any(own[-1] - own[0] >= len(own) for own in columns if own)
     else:
         assert [list(range(*span)) for span in spans.T.tolist()] == columns
+
+
+@given(parts=st.lists(masks, min_size=1, max_size=6), join=st.sampled_from([And, Or]), rows=runs, cols=runs)
+def test_all_spans_have_each_visible_key_once_and_in_order(
+    parts: list[Mask], join: type, rows: range, cols: range
+) -> None:
+    mask = functools.reduce(join, parts)
+    spans = mask.all_spans(np.array(rows, np.int64), cols)
+    assert spans.shape == (2, mask.most_spans, len(rows))
+    assert (np.diff(cuts_of(spans, cols)) >= 0).all()
+    assert np.array_equal(pairs_of(spans, cols), seen(mask, rows, cols))
 
 
 @given(mask=masks, rows=runs, cols=runs)

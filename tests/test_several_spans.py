@@ -17,7 +17,6 @@ from cqs.kernels import Region
 from cqs.kernels.numba.steps import tables_of_steps
 from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.masks import Blocks, Causal, Documents, Mask, PrefixLM, Ranges, Sinks, SlidingWindow
-from cqs.masks.spans import all_spans, most_spans
 from cqs.testing import assert_exact, assert_exact_gradients
 
 N = 200
@@ -26,34 +25,27 @@ STREAMING = SlidingWindow(20) | Sinks(3)
 windows = st.builds(SlidingWindow, st.integers(0, 30), st.integers(0, 9), st.integers(-60, 60))
 simple = windows | st.sampled_from([Causal(), Sinks(3), Sinks(40), PrefixLM(50), Documents([90, 30, 80])])
 parts = simple | simple.map(invert) | st.builds(and_, simple, simple) | st.builds(or_, simple, simple)
-rules = (st.builds(or_, windows, parts) | st.builds(and_, windows.map(invert), parts)).filter(most_spans)
+unions_and_holes = st.builds(or_, windows, parts) | st.builds(and_, windows.map(invert), parts)
 
 
 def sparse(n: int, size: tuple[int, int], share: float = 0.1) -> Blocks:
     return Blocks(np.random.default_rng(0).random([-(-n // side) for side in size]) < share, size)
 
 
-@given(mask=rules | rules.map(invert).filter(most_spans), first=st.integers(0, N), n=st.integers(0, N))
-def test_spans_begin_and_end_where_visibility_changes(mask: Mask, first: int, n: int) -> None:
-    mask, cols = mask.bind((), 1, N, N), range(N)[first : first + n]
-    spans = all_spans(mask, np.arange(N), cols)
-    assert spans is not None
-    for of_query, seen in zip(spans.T, mask.block(range(N), cols), strict=True):
-        changes = first + np.flatnonzero(np.diff(seen, prepend=False, append=False))
-        assert of_query[of_query[:, 0] < of_query[:, 1]].ravel().tolist() == changes.tolist()
-
-
-def test_many_spans_are_not_counted() -> None:
-    assert [most_spans(STREAMING | STREAMING), most_spans(~(STREAMING | STREAMING))] == [4, 0]
-
-
 @pytest.mark.parametrize("period", [1, 2])
 def test_the_gap_between_the_sinks_of_some_rows_and_the_windows_of_others_is_not_computed(period: int) -> None:
     n = 6400
     rule = Ranges(0, 4 * (np.arange(n) % period == 0)) | SlidingWindow(9)
-    for mask in (rule, sparse(n, (64, 64)) | rule):
-        tables = tables_of_steps(Region.whole(n, n, mask), [n], [range(n - 64, n)], 10**6, 1 << 15)
-        assert (tables is None) == (period == 2)
+    for mask in (rule, sparse(n, (64, 64), 0.02) | rule):
+        (table,) = tables_of_steps(Region.whole(n, n, mask), [n], [range(n - 64, n)], 10**6, 1 << 15)
+        assert table.n_keys[0] < n / 10
+
+
+def test_a_wide_gap_within_a_layer_is_not_computed() -> None:
+    n = 6400
+    starts = 6000 * (np.arange(n) % 2)
+    region = Region.whole(n, n, Ranges(starts, starts + 4) | SlidingWindow(9))
+    assert tables_of_steps(region, [n], [range(n - 64, n)], 10**6, 1 << 15) is None
 
 
 def test_many_narrow_gaps_are_computed() -> None:
@@ -75,7 +67,9 @@ def times_computed(region: Region, table: Tables) -> np.ndarray:
     return times
 
 
-@given(rule=rules, join=st.sampled_from([and_, or_, lambda _, rule: rule]), height=st.sampled_from([1, 7, 64]))
+@given(
+    rule=unions_and_holes, join=st.sampled_from([and_, or_, lambda _, rule: rule]), height=st.sampled_from([1, 7, 64])
+)
 @example(rule=STREAMING | Ranges(0, N * (np.arange(N) % 50 == 0)), join=or_, height=7)  # with global queries
 def test_tables_show_each_visible_pair_of_the_task_once(rule: Mask, join: Any, height: int) -> None:
     mask = join(sparse(N, (height, 11), 0.4), rule).bind((), 1, N, N)

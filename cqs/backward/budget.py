@@ -10,6 +10,7 @@ from cqs.schedule.scratch import (
     BACKWARD_SHARES,
     BACKWARD_TABLES,
     MERGE_BLOCK,
+    UNIT_BYTES,
     backward_bytes,
     backward_table_bytes,
     blockwise_block,
@@ -129,7 +130,7 @@ class BackwardCandidate(GradientCandidate):
         if not self._is_compiled:
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
-        tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated
+        tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated + UNIT_BYTES * call.n_small_blocks
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property

@@ -23,11 +23,11 @@ from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import grouped_rows, row_blocks
 from cqs.kernels.numba.heads import Variation
+from cqs.kernels.numba.heights import least_rows, most_rows
 from cqs.kernels.numba.kernel import can_scale, factors
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import Changes, is_compiled
 from cqs.kernels.numba.seen import BlockTables
-from cqs.kernels.numba.steps import least_rows
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
@@ -162,7 +162,8 @@ class Call:
     def blocks(self) -> list[range]:
         """Blocks that the rows are cut into."""
         region = self.variation.common
-        return row_blocks(region, BACKWARD_LANES, BACKWARD_LANES, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
+        masked = most_rows(region, BACKWARD_LANES, self.tables.most_bytes)
+        return row_blocks(region, BACKWARD_LANES, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
 
     @property
     def n_shares(self) -> int:

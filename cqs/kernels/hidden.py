@@ -7,7 +7,10 @@ from typing import Literal
 import numpy as np
 
 from cqs.masks import Coverage, Mask
-from cqs.schedule.scratch import SCATTERED_PAIRS, pairs_at_once
+from cqs.masks.mask import MOST_SEGMENTS
+from cqs.masks.spans import FEW_SPANS, pairs_of
+from cqs.schedule.scratch import PAIR_BYTES, SCATTERED_PAIRS, pairs_at_once
+from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Integers
 
 __all__ = ["Hidden", "HiddenPart", "hidden_by_pairs", "hidden_rectangles", "is_scattered", "window_of"]
@@ -16,6 +19,7 @@ Window = tuple[EllipsisType, slice, slice]
 Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
 HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
 
+_SPAN_BYTES = 64  # temporary memory for each span of each row
 _FEW_EDGES = 4  # of a row of blocks: bands and triangles have large rectangles that need no evaluation
 
 
@@ -33,8 +37,9 @@ def hidden_rectangles(mask: Mask, corner: tuple[int, int], queries: range, keys:
 
 
 def is_scattered(mask: Mask, n_rows: int) -> bool:
-    """Whether so many rows see different blocks of a block-sparse mask, in many places; see `hidden_by_pairs`."""
-    return 0 < mask.query_step < n_rows and mask.has_edges and mask.n_edges > _FEW_EDGES
+    """Whether rows see many spans, or different blocks of a block-sparse mask in many places; see `hidden_by_pairs`."""
+    has_many_blocks = 0 < mask.query_step < n_rows and mask.has_edges and mask.n_edges > _FEW_EDGES
+    return has_many_blocks or mask.most_spans > FEW_SPANS
 
 
 def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_owned: Booleans) -> Iterator[Hidden]:
@@ -43,6 +48,9 @@ def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_own
     Where small blocks of a mask are scattered, nearly all rectangles are partly visible. Finding that out for each
     would take several times as long as evaluating all pairs.
     """
+    if mask.most_spans and (keys[1:] > keys[:-1]).all():
+        yield from _hidden_by_spans(mask, row, queries, keys, is_owned)
+        return
     if is_owned.all() and mask.classify(queries, range(keys.min(), keys.max() + 1)) is Coverage.FULL:
         return
     tokens = np.arange(queries.start, queries.stop)[:, None]
@@ -51,6 +59,19 @@ def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_own
         seen = mask.visible(tokens, keys[columns]) & is_owned[columns]
         if not seen.all():
             yield (..., slice(row, row + len(queries)), columns), ~seen
+
+
+def _hidden_by_spans(mask: Mask, row: int, queries: range, keys: Integers, is_owned: Booleans) -> Iterator[Hidden]:
+    """Do what `hidden_by_pairs` does, for increasing keys: a span of tokens is then a span of columns."""
+    hull, columns = range(keys[0], keys[-1] + 1), range(len(keys))
+    most_bytes = PAIR_BYTES * max(min(pairs_at_once(len(queries)), len(queries) * len(keys)), MOST_SEGMENTS)
+    for cut in even_cuts(len(queries), max(most_bytes // (_SPAN_BYTES * mask.most_spans + 2 * len(keys)), 1)):
+        spans = mask.all_spans(queries.start + np.arange(cut.start, cut.stop), hull)
+        spans = spans - hull.start if len(hull) == len(keys) else keys.searchsorted(spans)
+        if (spans[1] - spans[0]).sum() < len(cut) * len(keys) or not is_owned.all():
+            seen = pairs_of(spans, columns)
+            seen &= is_owned
+            yield window_of((row + cut.start, 0), cut, columns), np.logical_not(seen, out=seen)
 
 
 def window_of(corner: tuple[int, int], queries: range, keys: range) -> Window:

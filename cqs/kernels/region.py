@@ -70,6 +70,11 @@ class Region:
         """The number of queries."""
         return self._query_ends[-1]
 
+    @property
+    def key_hull(self) -> range:
+        """The tokens from the first key to the last."""
+        return range(min(keys.start for keys in self.keys), max(keys.stop for keys in self.keys))
+
     @lazy_property
     def is_masked(self) -> bool:
         """Whether the mask hides anything outside the foreign rectangles."""
@@ -249,8 +254,7 @@ class Region:
         """
         if not self.mask.has_edges:
             return None
-        starts, sizes = self.key_starts
-        hull = range(int(starts.min()), int((starts + sizes).max()))
+        (starts, sizes), hull = self.key_starts, self.key_hull
         tokens, runs = self.tokens_of(rows), np.tile(self.runs_of(rows), max(len(entries), 1))
         seen = self.mask.spans_of(entries, tokens, hull) if entries else self.mask.spans(tokens, hull)
         if seen is None:

@@ -10,12 +10,14 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
+from cqs.caching import lazy_property
 from cqs.masks.bands import NoMask
 from cqs.masks.cases import Cases, count_by_cases
 from cqs.masks.complement import OF_FIRST_KEYS, Not
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
 from cqs.masks.runs import MOST_GAP, in_both, merged
+from cqs.masks.spans import covered
 from cqs.types import Booleans, Integers
 
 __all__ = ["And", "Or", "cases_of", "intersection", "operands_of", "outline_of"]
@@ -61,6 +63,12 @@ class _Pair(Mask):
         """Whether both masks are aligned."""
         return self.left.is_aligned and self.right.is_aligned
 
+    @lazy_property
+    def most_spans(self) -> int:
+        """Sum of those of all parts, less one for each `&`."""
+        of_parts = [part.most_spans for part in self.parts()]
+        return 0 if not all(of_parts) else 1 if self.has_spans else sum(of_parts) - self._needed(len(of_parts)) + 1
+
     @property
     def query_step(self) -> int:
         """Greatest common divisor of the steps of both masks."""
@@ -91,12 +99,26 @@ class _Pair(Mask):
         """Return the edges of both masks."""
         return np.concatenate([self.left.edges(queries), self.right.edges(queries)], axis=1)
 
+    def spans(self, queries: Integers, cols: range) -> Integers | None:
+        """Return the one span of each query, or None if some query sees several."""
+        return self.all_spans(queries, cols)[:, 0] if self.has_spans else Mask.spans(self, queries, cols)
+
+    def all_spans(self, queries: Integers, cols: range) -> Integers:
+        """Combine the spans of all parts."""
+        parts = list(self.parts())
+        spans = np.concatenate([part.all_spans(queries, cols) for part in parts], axis=1)
+        return covered(spans, self._needed(len(parts)))[:, : 1 if self.has_spans else None]
+
+    def _needed(self, n_parts: int) -> int:
+        """Return how many parts must show a pair for it to be visible."""
+        return n_parts if isinstance(self, And) else 1
+
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
         pending = [self.right, self.left]
         while pending:
             mask = pending.pop()
-            if isinstance(mask, type(self)):
+            if type(mask) is type(self):
                 pending += mask.right, mask.left
             else:
                 yield mask
@@ -255,7 +277,7 @@ class Or(_Pair):
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the masks reach."""
-        return merged([*self.left.reach(rows, cols), *self.right.reach(rows, cols)])
+        return merged([run for part in self.parts() for run in part.reach(rows, cols)])
 
     def may_reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the masks may reach."""

@@ -9,6 +9,7 @@ from cqs.errors import OptionError
 from cqs.masks.entries import Aligned, Entries, entries
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.runs import merged
+from cqs.masks.spans import clipped
 from cqs.types import Booleans, Integers
 
 __all__ = ["FARTHEST", "Causal", "NoMask", "PrefixLM", "Sinks", "SlidingWindow", "n_before"]
@@ -100,7 +101,7 @@ class Causal(_Band):
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the keys from the start of `cols` to the diagonal."""
-        return _clipped(np.full_like(queries, cols.start), queries + (self.single_offset + 1), cols)
+        return clipped(cols.start, queries + (self.single_offset + 1), cols)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Compare the corners of the rectangle with the diagonal."""
@@ -162,7 +163,7 @@ class SlidingWindow(_Band):
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the part of the window that is in `cols`."""
         positions = queries + self.single_offset
-        return _clipped(positions - self.left, positions + self.right + 1, cols)
+        return clipped(positions - self.left, positions + self.right + 1, cols)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Compare the corners of the rectangle with both sides of the window."""
@@ -219,6 +220,10 @@ class Sinks(Mask):
         """Return n."""
         return np.full((len(queries), 1), self.n)
 
+    def spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the part of `cols` before n, for every query."""
+        return clipped(cols.start, np.full(len(queries), self.n), cols)
+
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the part of `cols` before n."""
         part = range(cols.start, min(cols.stop, self.n))
@@ -260,6 +265,10 @@ class PrefixLM(Mask):
         """Return the end of the prefix or of the causal part, whichever is later."""
         return np.maximum(queries + 1, self.n)[:, None]
 
+    def spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the keys from the start of `cols` to the edge."""
+        return clipped(cols.start, self.edges(queries)[:, 0], cols)
+
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the prefix and the causal part reach."""
         return merged([*Sinks(self.n).reach(rows, cols), *Causal().reach(rows, cols)])
@@ -279,12 +288,6 @@ def n_before(offset: int, rows: range, cols: range) -> int:
     n_ramp = ramp_stop - ramp_start
     ramp = n_ramp * (ramp_start + shift) + n_ramp * (n_ramp - 1) // 2
     return ramp + (rows.stop - ramp_stop) * len(cols)
-
-
-def _clipped(starts: Integers, stops: Integers, cols: range) -> Integers:
-    """Clip the starts and stops of runs of keys to `cols`, and return them as `(2, n)`."""
-    spans: Integers = np.clip(np.stack([starts, stops]), cols.start, cols.stop)
-    return spans
 
 
 def _whole(name: str, value: object) -> int:

@@ -11,13 +11,14 @@ import numpy.typing as npt
 from cqs.masks.bands import Causal, PrefixLM, Sinks
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import Coverage, Mask
-from cqs.masks.padding import KeyLengths
+from cqs.masks.padding import Corner, KeyLengths
+from cqs.masks.spans import gaps_of
 from cqs.types import Booleans, Integers
 
 __all__ = ["OF_FIRST_KEYS", "Not"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
-OF_FIRST_KEYS = (Causal, KeyLengths, PrefixLM, Sinks)
+OF_FIRST_KEYS = (Causal, Corner, KeyLengths, PrefixLM, Sinks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,17 @@ class Not(Mask):
     def has_spans(self) -> bool:
         """Whether the mask shows every query the first keys, so that this one shows it the others."""
         return isinstance(self.mask, OF_FIRST_KEYS)
+
+    @property
+    def most_spans(self) -> int:
+        """One more than the mask has, unless that begins with the first key."""
+        n = self.mask.most_spans
+        return n if self.has_spans or not n else n + 1
+
+    def all_spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the gaps around the spans of the mask."""
+        gaps = gaps_of(self.mask.all_spans(queries, cols), cols)
+        return gaps[:, 1:] if self.has_spans else gaps
 
     def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
         """Return the keys after those that the mask shows."""

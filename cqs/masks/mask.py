@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from cqs.errors import OptionError
 from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
+from cqs.masks.spans import cuts_of
 from cqs.types import Booleans, Integers
 
 if TYPE_CHECKING:
@@ -89,6 +90,11 @@ class Mask(ABC):
     def has_spans(self) -> bool:
         """Whether every query is known to see contiguous keys, in each batch entry and head; see `spans_of`."""
         return False
+
+    @property
+    def most_spans(self) -> int:
+        """Number of spans of contiguous keys that a query sees at most; 0 if it is not known. See `all_spans`."""
+        return int(self.has_spans and self.has_edges)
 
     @property
     def query_step(self) -> int:
@@ -181,13 +187,13 @@ class Mask(ABC):
         ------
         starts, stops : NumPy array of int, `(n, s)`
             Start and stop of the segments of each of the n rows, in increasing order. The segments are adjacent, and
-            some are empty. There is one more segment than the mask has edges.
+            some are empty.
         is_seen : NumPy array of bool, `(n, s)`
             Whether the row sees the keys of the segment. False for empty segments.
         """
         if not rows or not cols:
             return
-        step = max(MOST_SEGMENTS // (self.edges(np.array([rows.start])).shape[1] + 1), 1)
+        step = self._rows_at_once(np.array([rows.start]))
         for first in range(rows.start, rows.stop, step):
             yield self.segments_of(np.arange(first, min(first + step, rows.stop)), cols)
 
@@ -197,7 +203,7 @@ class Mask(ABC):
         Only for masks that have edges and are the same for all heads. For a query that sees no key, the first two are
         `cols.stop` and `cols.start`.
         """
-        step = max(MOST_SEGMENTS // (self.edges(queries[:1]).shape[1] + 1), 1)
+        step = self._rows_at_once(queries[:1])
         parts = []
         for n in range(0, max(len(queries), 1), step):
             starts, stops, is_seen = self.segments_of(queries[n : n + step], cols)
@@ -216,25 +222,44 @@ class Mask(ABC):
         first = np.minimum(first, last)
         return np.stack([first, last]) if np.array_equal(n_seen, last - first) else None
 
+    def all_spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the first key and the stop of each span of `cols` that each query sees, `(2, most_spans, n)`.
+
+        They are disjoint and in increasing order, and any may be empty. Only for masks that have `most_spans` and are
+        the same for all heads.
+
+        >>> from cqs.masks import Sinks, SlidingWindow
+        >>> (SlidingWindow(3) | Sinks(2)).all_spans(np.array([5, 9]), range(20)).T.tolist()
+        [[[0, 6], [6, 6]], [[0, 2], [6, 10]]]
+        """
+        spans = self.spans(queries, cols)
+        assert spans is not None, "`has_spans` says that there are"
+        return spans[:, None]
+
     def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
         """Return the `spans` for several batch entries, `(2, entries, n)`, given as indices into `(*B, H)`.
 
         Only for masks that have edges and `has_spans`.
         """
-        spans = []
-        for entry in entries if not self.is_shared else entries[:1]:
-            entry_spans = self.at(entry).spans(queries, cols)
-            assert entry_spans is not None, "`has_spans` says that there are"
-            spans.append(entry_spans)
-        return np.broadcast_to(np.stack(spans, axis=1), (2, len(entries), len(queries)))
+        spans = [self.at(entry).all_spans(queries, cols) for entry in (entries[:1] if self.is_shared else entries)]
+        return np.broadcast_to(np.concatenate(spans, axis=1), (2, len(entries), len(queries)))
 
     def segments_of(self, queries: Integers, cols: range) -> tuple[Integers, Integers, Booleans]:
         """Return `segments` of any queries, all at once."""
+        if self.most_spans > 1:  # to ask each part about the edges of all others would take quadratic time
+            cuts = cuts_of(self.all_spans(queries, cols), cols)
+            is_seen = cuts[:, :-1] < cuts[:, 1:]
+            is_seen[:, ::2] = False
+            return cuts[:, :-1], cuts[:, 1:], is_seen
         cuts = np.clip(self.edges(queries), cols.start, cols.stop)
         ends = np.broadcast_to(np.array([cols.start, cols.stop]), (len(queries), 2))
         cuts = np.sort(np.concatenate([cuts, ends], axis=1), axis=1)
         starts, stops = cuts[:, :-1], cuts[:, 1:]
         return starts, stops, (starts < stops) & self.visible(queries[:, None], starts)
+
+    def _rows_at_once(self, query: Integers) -> int:
+        """Return for how many rows segments are computed together, given one of them."""
+        return max(MOST_SEGMENTS // ((2 * self.most_spans or self.edges(query).shape[1]) + 1), 1)
 
     def _heads(self) -> Iterator["Mask"]:
         return (self.at(index) for index in np.ndindex(*self.lead))

@@ -9,12 +9,13 @@ import numpy as np
 from cqs.caching import lazy_property
 from cqs.checks import whole_number
 from cqs.errors import ShapeError
-from cqs.masks.bands import Sinks
+from cqs.masks.bands import FARTHEST, Sinks
 from cqs.masks.entries import Entries, check_broadcast, check_together, entries, entry, most, shape_of
 from cqs.masks.mask import MOST_PAIRS, Coverage, Mask, unselected_error
+from cqs.masks.spans import clipped
 from cqs.types import Booleans, Integers
 
-__all__ = ["KeyLengths", "padding_of"]
+__all__ = ["Corner", "KeyLengths", "padding_of"]
 
 _UNLIMITED = 2**62
 
@@ -80,8 +81,8 @@ class KeyLengths(Mask):
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry."""
-        keys = Sinks(entry(self.lengths, index[:-1]))
-        return keys if self.query_lengths is None else keys & _FirstQueries(entry(self.query_lengths, index[:-1]))
+        n_keys = entry(self.lengths, index[:-1])
+        return Sinks(n_keys) if self.query_lengths is None else Corner(entry(self.query_lengths, index[:-1]), n_keys)
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Raise a `ShapeError` if lengths do not broadcast to the batch dimensions, or exceed the number of tokens."""
@@ -165,18 +166,36 @@ def _begins_with(seen: Booleans, value: bool, counts: Integers) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _FirstQueries(Mask):
-    """The first n queries see every key, and the others see none."""
+class Corner(Mask):
+    """The first queries see the first keys, and the others see none: a batch entry in which both are padded."""
 
-    n: int
+    n_queries: int
+    n_keys: int
+
+    @property
+    def has_spans(self) -> bool:
+        """True: they are the first keys."""
+        return True
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
-        """Return q < n."""
-        return np.broadcast_to(q_idx < self.n, np.broadcast_shapes(q_idx.shape, k_idx.shape))
+        """Return whether neither query nor key is padding."""
+        return (q_idx < self.n_queries) & (k_idx < self.n_keys)
 
     def edges(self, queries: Integers) -> Integers:
-        """Return no edges."""
-        return queries[:, None][:, :0]
+        """Return the number of keys that each query sees."""
+        return np.where(queries < self.n_queries, min(self.n_keys, FARTHEST), 0)[:, None]
+
+    def spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the keys from the start of `cols` to the edge."""
+        return clipped(cols.start, self.edges(queries)[:, 0], cols)
+
+    def reach(self, rows: range, cols: range) -> tuple[range, ...]:
+        """Return the keys that the first of the rows sees."""
+        return Sinks(self.n_keys).reach(rows, cols) if rows.start < self.n_queries else ()
+
+    def count(self, rows: range, cols: range) -> int:
+        """Return the area of the part in the corner."""
+        return Sinks(self.n_keys).count(range(rows.start, min(rows.stop, self.n_queries)), cols)
 
 
 def _length(name: str, value: object) -> int:

@@ -13,12 +13,15 @@ from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
 from cqs.masks.mask import Mask
-from cqs.masks.runs import merged, union_of
+from cqs.masks.runs import MOST_GAP, merged, union_of
+from cqs.masks.spans import clipped, pairs_of
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
 __all__ = ["Ranges"]
 
+_FEW_KEYS = 32  # that are compared in less time and memory than the runs of a row take
+_ROWS_A_KEY = 8  # of a gap that is closed; plans ask about many rows, and have no use for thousands of runs
 _AT_ONCE = 1 << 13  # ranges that are looked at together, in less memory than any budget has
 
 
@@ -120,36 +123,39 @@ class Ranges(Mask):
         seen: Booleans = (starts[q_idx] <= k_idx) & (k_idx < stops[q_idx])
         return seen
 
+    def block(self, rows: range, cols: range) -> Booleans:
+        """Return `visible` for a rectangle, without comparing each pair unless it is narrow."""
+        if len(cols) < _FEW_KEYS:
+            return Mask.block(self, rows, cols)
+        return pairs_of(self.all_spans(np.arange(rows.start, rows.stop), cols), cols)
+
     def edges(self, queries: Integers) -> Integers:
         """Return the start and stop of each query."""
         return np.stack([x[queries] for x in self._of_one_head], axis=-1)
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the part of each range that is in `cols`."""
-        return _clipped([x[queries] for x in self._of_one_head], cols)
+        starts, stops = self._of_one_head
+        return clipped(starts[queries], stops[queries], cols)
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the lengths of the ranges. O(rows) for each head."""
         return sum(int((stops - starts).sum()) for starts, stops in self._seen(rows, cols))
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
-        """Return the union of the ranges of all heads."""
-        return merged([part for seen in self._seen(rows, cols) for part in union_of(*seen.reshape(2, -1))])
+        """Return runs around the ranges of all heads."""
+        gap = max(len(rows) // _ROWS_A_KEY, MOST_GAP)
+        return merged([part for seen in self._seen(rows, cols) for part in union_of(seen[0], seen[1], gap)])
 
     def _seen(self, rows: range, cols: range) -> Iterator[Integers]:
         """Yield the parts of the ranges that are in `cols`, for some rows of all heads: the first keys and the ends."""
         step = max(_AT_ONCE // max(prod(self.lead), 1), 1)
         for first in range(rows.start, rows.stop, step):
-            yield _clipped([x[..., first : min(first + step, rows.stop)] for x in self._bounds], cols)
+            starts, stops = (x[..., first : min(first + step, rows.stop)] for x in self._bounds)
+            yield clipped(starts, stops, cols)
 
     def __repr__(self) -> str:
         return f"Ranges(<of shape {self._bounds[0].shape}>)"
-
-
-def _clipped(bounds: list[Integers], cols: range) -> Integers:
-    """Clip ranges to `cols`. Empty ones have equal ends."""
-    starts, stops = np.clip(bounds, cols.start, cols.stop)
-    return np.stack([starts, np.maximum(starts, stops)])
 
 
 def _positions(name: str, values: Any) -> Integers:

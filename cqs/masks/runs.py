@@ -11,6 +11,7 @@ __all__ = ["MOST_GAP", "gap_to_close", "in_both", "merged", "runs_around", "unio
 MOST_GAP = 64  # keys; to compute or evaluate so few in vain takes less time than another call
 _FEW_PAIRS = 1024  # the same in pairs, for few rows
 _FEW_RUNS = 1024  # that take too little memory to count
+_FEW_GAPS = 64  # between runs that take as long to make as to find
 _AT_ONCE = 1 << 13  # keys, in a few arrays of 64 KiB
 
 
@@ -27,14 +28,15 @@ def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
     return tuple(union)
 
 
-def union_of(starts: Integers, stops: Integers) -> tuple[range, ...]:
-    """Return the union of many ranges, some of them empty, as disjoint ranges in increasing order."""
-    order = np.argsort(starts[starts < stops], kind="stable")
-    sorted_starts, farthest = starts[starts < stops][order], np.maximum.accumulate(stops[starts < stops][order])
-    if not len(sorted_starts):
-        return ()
-    begins = np.flatnonzero(sorted_starts[1:] > farthest[:-1]) + 1  # nothing before reaches this far
-    return tuple(map(range, sorted_starts[[0, *begins]].tolist(), farthest[[*(begins - 1), -1]].tolist()))
+def union_of(starts: Integers, stops: Integers, most_gap: int = MOST_GAP) -> tuple[range, ...]:
+    """Return the union of ranges, some of them empty, as runs. If these are many, gaps to `most_gap` are closed."""
+    is_run = starts < stops
+    starts, stops = np.sort(starts[is_run]), np.sort(stops[is_run])
+    is_gap = np.ones(len(starts) + 1, bool)  # before each range, and after the last
+    is_gap[1:-1] = starts[1:] > stops[:-1]  # as many ranges have ended as have begun
+    if np.count_nonzero(is_gap) > _FEW_GAPS:
+        is_gap[1:-1] = starts[1:] > stops[:-1] + most_gap
+    return tuple(map(range, starts[is_gap[:-1]].tolist(), stops[is_gap[1:]].tolist()))
 
 
 def in_both(left: Sequence[range], right: Sequence[range]) -> tuple[range, ...]:

@@ -1,60 +1,69 @@
-"""Masks under which each query sees a few spans of contiguous keys, such as sinks and a window."""
+"""Sets of keys for many queries at once, as spans: an array `(2, n, queries)` of first keys and of stops.
+
+The n spans of a query are disjoint and in increasing order. Any of them may be empty, with equal ends.
+"""
 
 import numpy as np
 
-from cqs.masks.algebra import And, operands_of
-from cqs.masks.complement import Not
-from cqs.masks.mask import MOST_SEGMENTS, Mask
-from cqs.types import Integers
+from cqs.types import Booleans, Integers
 
-__all__ = ["all_spans", "most_spans"]
+__all__ = ["FEW_SPANS", "clipped", "covered", "cuts_of", "gaps_of", "pairs_of"]
 
-_FEW = 4  # spans of a query; kernels hold two numbers for each
+FEW_SPANS = 4  # of a query, as under a window with sinks and global tokens; neighbourhoods in images have more
 
 
-def most_spans(mask: Mask) -> int:
-    """Return a bound on the number of spans that a query sees, or 0 unless they are known to be few.
-
-    >>> from cqs.masks import Causal, Sinks, SlidingWindow
-    >>> most_spans((SlidingWindow(9) | Sinks(2)) & Causal())
-    2
-    """
-    if not mask.has_edges:
-        return 0
-    if mask.has_spans:
-        return 1
-    of_parts = [most_spans(part) for part in operands_of(mask)]
-    n = sum(of_parts) + (1 if isinstance(mask, Not) else -1 if isinstance(mask, And) else 0)
-    return n if all(of_parts) and n <= _FEW else 0
-
-
-def all_spans(mask: Mask, queries: Integers, cols: range) -> Integers | None:
-    """Return the first key and the stop of each span of `cols` that each query sees, `(2, spans, queries)`.
-
-    The spans of a query are in increasing order, followed by empty ones. Only for masks that have edges and are the
-    same for all heads. Returns None if a query sees several spans, and `most_spans` is 0.
-
-    >>> from cqs.masks import Sinks, SlidingWindow
-    >>> all_spans(SlidingWindow(3) | Sinks(2), np.array([5, 9]), range(20)).T.tolist()
-    [[[0, 6], [0, 0]], [[0, 2], [6, 10]]]
-    """
-    n_spans = most_spans(mask)
-    if n_spans <= 1:
-        single = mask.spans(queries, cols)
-        return None if single is None else single[:, None]
-    spans = np.zeros((2, n_spans, len(queries)), np.int64)
-    step = max(MOST_SEGMENTS // (mask.edges(queries[:1]).shape[1] + 1), 1)
-    for some in (slice(n, n + step) for n in range(0, len(queries), step)):
-        _join(mask, queries[some], cols, spans[..., some])
+def clipped(starts: Integers | int, stops: Integers, cols: range) -> Integers:
+    """Return the parts of ranges that are in `cols`, `(2, ...)`. Empty ones have equal ends."""
+    spans = np.empty((2, *stops.shape), np.int64)
+    spans[0] = np.maximum(starts, cols.start)
+    spans[1] = np.maximum(stops, spans[0])
+    np.minimum(spans, cols.stop, out=spans)
     return spans
 
 
-def _join(mask: Mask, queries: Integers, cols: range, spans: Integers) -> None:
-    """Join the visible segments of each query that touch each other, and write them to `spans`."""
-    starts, stops, is_seen = mask.segments_of(queries, cols)
-    query, starts, stops = np.nonzero(is_seen)[0], starts[is_seen], stops[is_seen]
-    is_gap = np.ones(len(query) + 1, bool)  # before each segment, and after the last
-    is_gap[1:-1] = (query[1:] != query[:-1]) | (starts[1:] != stops[:-1])
-    query = query[is_gap[:-1]]
-    number = np.arange(len(query)) - np.searchsorted(query, query)  # of each span among those of its query
-    spans[:, number, query] = starts[is_gap[:-1]], stops[is_gap[1:]]
+def covered(spans: Integers, times: int) -> Integers:
+    """Return the keys that at least `times` of n overlapping spans cover, as `n - times + 1` spans. O(n log n).
+
+    Once gives the union of sets, and as often as there are sets their intersection. The argument is overwritten.
+
+    A key is covered as often as there are more starts than stops up to it, whichever belong together. So both are
+    sorted separately, and each stop ends a span that begins `times - 1` starts later. Spans that touch are joined.
+
+    >>> spans = np.array([[[8], [0], [2]], [[9], [4], [6]]])  # 8 to 9, 0 to 4, and 2 to 6
+    >>> covered(spans.copy(), 1).T.tolist(), covered(spans, 2).T.tolist()
+    ([[[0, 6], [6, 6], [8, 9]]], [[[2, 4], [8, 8]]])
+    """
+    if times == spans.shape[1]:
+        starts = spans[0].max(axis=0)
+        return np.array([[starts], [np.maximum(spans[1].min(axis=0), starts)]])
+    if (spans[:, 1:] < spans[:, :-1]).any():
+        spans.sort(axis=1)
+    spans[0, : spans.shape[1] - times + 1] = spans[0, times - 1 :]
+    starts, stops = spans = spans[:, : spans.shape[1] - times + 1]
+    np.maximum(stops, starts, out=stops)
+    touches = starts[1:] <= stops[:-1]
+    for n in np.flatnonzero(touches.any(axis=1))[::-1]:
+        np.copyto(stops[n], stops[n + 1], where=touches[n])
+    np.maximum(starts[1:], stops[:-1], out=starts[1:])
+    return spans
+
+
+def cuts_of(spans: Integers, cols: range) -> Integers:
+    """Return the ends of `cols` and of all spans in increasing order, `(queries, 2 n + 2)`."""
+    cuts = np.empty((spans.shape[2], 2 * spans.shape[1] + 2), np.int64)
+    cuts[:, 0], cuts[:, 1:-1:2], cuts[:, 2::2], cuts[:, -1] = cols.start, spans[0].T, spans[1].T, cols.stop
+    return cuts
+
+
+def gaps_of(spans: Integers, cols: range) -> Integers:
+    """Return the other keys of `cols`, as n + 1 spans."""
+    return cuts_of(spans, cols).reshape(spans.shape[2], spans.shape[1] + 1, 2).T
+
+
+def pairs_of(spans: Integers, cols: range) -> Booleans:
+    """Return which keys of `cols` are in the spans of each query, `(queries, cols)`."""
+    cuts = cuts_of(spans, cols)
+    lengths = cuts[:, 1:] - cuts[:, :-1]
+    is_span = np.zeros(lengths.shape, bool)
+    is_span[:, 1::2] = True
+    return is_span.repeat(lengths.ravel()).reshape(len(cuts), cols.stop - cols.start)

@@ -21,7 +21,7 @@ __all__ = ["Assignment", "even_parts"]
 _Matrix = npt.NDArray[np.integer[Any]]
 
 _MOST_PARTS = 32  # parts of a tile
-_CUTS_AT_ONCE = 64  # positions at which a mask is counted together, to find where a share ends
+_CUTS_AT_ONCE = 2048  # positions at which a mask is counted together, to find where a share ends
 _MOST_UNITS = 10_000  # parts if all tiles are cut; with more, the search takes seconds
 
 
@@ -126,7 +126,7 @@ def _border(mask: Mask, query: Group, keys: range, work: int) -> int:
     """Return the smallest number of keys, counted from the first, that have at least `work` visible pairs."""
     least, most = 0, len(keys)
     while least < most:
-        cuts = np.unique(np.linspace(least, most - 1, _CUTS_AT_ONCE).astype(np.int64))
+        cuts = np.arange(least, most, -(-(most - least) // _CUTS_AT_ONCE))
         n = int(np.searchsorted(mask.counts_before(query.tokens, keys, keys.start + cuts), work))
         least = int(cuts[n - 1]) + 1 if n > 0 else least
         most = int(cuts[n]) if n < len(cuts) else most

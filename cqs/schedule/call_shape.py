@@ -2,11 +2,13 @@
 
 from dataclasses import dataclass
 
+from cqs.masks import Mask
+from cqs.masks.algebra import outline_of
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
 
-__all__ = ["LEAST_ROWS", "SHARED_FLOPS", "CallShape", "effort"]
+__all__ = ["LEAST_ROWS", "SHARED_FLOPS", "CallShape", "effort", "may_scatter"]
 
 SHARED_FLOPS = 50_000_000  # least work for another thread, less than a millisecond
 LEAST_ROWS = 16  # queries per key head for which reading the keys takes as long as computing
@@ -15,6 +17,11 @@ LEAST_ROWS = 16  # queries per key head for which reading the keys takes as long
 def effort(kv_heads: int, rows: int, n_keys: int, width: int) -> int:
     """Return the FLOPs for `rows` rows of each key head, but at least the equivalent of reading the keys."""
     return 2 * kv_heads * max(rows, LEAST_ROWS) * n_keys * width
+
+
+def may_scatter(mask: Mask) -> bool:
+    """Whether arrays give each query several spans, as in a graph. The compiled kernel may then take single rows."""
+    return bool(mask.arrays and (rules := outline_of(mask)).arrays and rules.most_spans > 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +55,8 @@ class CallShape:
         Number of queries of a block of the mask; see `Mask.query_step`.
     n_edges : int
         See `Mask.n_edges`.
+    may_scatter : bool
+        See `may_scatter`.
     """
 
     batch: int
@@ -65,6 +74,7 @@ class CallShape:
     is_evaluated: bool = False
     query_step: int = 0
     n_edges: int = 0
+    may_scatter: bool = False
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
@@ -86,12 +96,18 @@ class CallShape:
             is_evaluated=not p.mask.has_edges,
             query_step=p.mask.query_step,
             n_edges=p.mask.n_edges,
+            may_scatter=may_scatter(p.mask),
         )
 
     @property
     def n_heads(self) -> int:
         """Number of query heads in all batch entries."""
         return self.batch * self.kv_heads * self.shared
+
+    @property
+    def n_small_blocks(self) -> int:
+        """Most blocks of rows that the mask adds in the compiled kernel."""
+        return self.n_queries if self.may_scatter else -(-self.n_queries // self.query_step) if self.query_step else 0
 
     @property
     def is_shared(self) -> bool:

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from cqs.masks.mask import MOST_PAIRS, Mask
 from cqs.masks.runs import gap_to_close
+from cqs.masks.spans import FEW_SPANS
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
 from cqs.schedule.settings import BLOCK_BYTES
@@ -30,6 +31,7 @@ __all__ = [
     "SCATTERED_PAIRS",
     "TILE_KEYS",
     "TILE_WIDTH",
+    "UNIT_BYTES",
     "NumbaBlock",
     "UnitShape",
     "backward_bytes",
@@ -66,7 +68,7 @@ _MANY_HEADS = 4  # key heads
 _TABLE_COPIES = 4  # copies of a table about rows, while it is made and passed on
 _HEAD_BYTES, _PLACE_BYTES, _ITEM_BYTES = 100, 100, 128  # bytes per entry of the compiled kernel's tables
 _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies exist while the table is made
-_UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
+UNIT_BYTES = 256  # a unit of the NumPy kernel, or a block of rows, as a Python object
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 PAIR_BYTES = 24  # for evaluating a mask: two int64 ends and more
 _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tables; for a run of keys, in a few lists
@@ -145,7 +147,8 @@ def _table_bytes(call: CallShape, block_bytes: int) -> int:
 
 def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:
     """Return the most bytes of a table of the compiled backward pass, for a call with so many pairs in each head."""
-    is_irregular = mask.query_step > 0 or not mask.has_edges  # if the mask of a head is, so is that of the problem
+    # if the mask of a head is irregular, so is that of the problem
+    is_irregular = mask.query_step > 0 or not mask.has_edges or mask.most_spans > FEW_SPANS
     return max(block_bytes // BACKWARD_TABLES, min(n_pairs // 8, _IRREGULAR_TABLE) if is_irregular else 0)
 
 
@@ -288,7 +291,7 @@ def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     rows = min(limits.rows, max(call.query_step, LEAST_STEP)) if call.query_step else limits.rows
     n_units = call.n_heads * -(-call.n_queries // rows)
     bytes_held = (
-        block * a + limits.rows_in_all * (call.width + 3 * call.value_width + _VECTORS) * a + _UNIT_BYTES * n_units
+        block * a + limits.rows_in_all * (call.width + 3 * call.value_width + _VECTORS) * a + UNIT_BYTES * n_units
     )
     bytes_held += limits.copied_keys * (call.width + call.value_width) * a
     bytes_held += _carefully(call, limits.keys_in_all, block)
@@ -316,7 +319,7 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     if call.is_masked or call.is_bundled:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += _TABLE_COPIES * _table_bytes(call, block_bytes) + mask_bytes(call, rows)
-        tables += _UNIT_BYTES * (-(-call.n_queries // call.query_step) if call.query_step else 0)
+        tables += UNIT_BYTES * call.n_small_blocks
     return tables + max(room, _numpy(call, careful_bytes(block_bytes), changes_scores))
 
 

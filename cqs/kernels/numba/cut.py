@@ -13,9 +13,9 @@ from math import prod
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import row_blocks, shape_of_call
 from cqs.kernels.numba.heads import Index, Variation
+from cqs.kernels.numba.heights import least_rows, most_rows
 from cqs.kernels.numba.rounds import Alone, Round, round_of_masks, rounds_of
 from cqs.kernels.numba.seen import BlockTables
-from cqs.kernels.numba.steps import least_rows
 from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
@@ -78,7 +78,8 @@ class CallCut:
     def blocks(self) -> list[range]:
         """The blocks that the rows are cut into."""
         region, small = self.variation.common, _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
-        return row_blocks(region, self.block.rows, self.block.rows, small, least_rows(region), LONGEST_VECTOR)
+        masked = most_rows(region, self.block.rows, self.block.table_bytes)
+        return row_blocks(region, self.block.rows, masked, small, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def heads(self) -> Integers:

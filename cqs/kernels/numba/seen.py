@@ -110,8 +110,9 @@ class BlockTables:
         """Yield consecutive blocks with as many rows as the mask can be asked about at a time."""
         if self._step_bytes is None:
             return grouped_rows(blocks, self._most_rows)
-        of_row, of_block = self._step_bytes
-        return grouped_rows(blocks, self.most_bytes // of_row, of_block // of_row)
+        of_row, of_block, of_single = self._step_bytes
+        extra = of_single if max(map(len, blocks), default=0) == 1 else of_block
+        return grouped_rows(blocks, self.most_bytes // of_row, -(-extra // of_row))
 
     def _by_rows(self, blocks: Sequence[range]) -> Iterator[Tables | range]:
         """Do what `of` does, by asking the mask about the rows."""

@@ -1,67 +1,27 @@
 """Tables of blocks of rows under a block-sparse mask, alone or combined as in `(Blocks(...) | window) & Causal()`.
 
 All rows of a block see the same blocks of keys, which are looked up for one of them. Inside and outside of those, the
-rest of the mask leaves each row a few spans; see `cqs.masks.cases`. So all blocks are analysed at once, however many
+rest of the mask leaves each row a few spans; see `layers`. So all blocks are analysed at once, however many
 runs of keys they see. A mask of several spans without blocks, such as `window | sinks`, is inside everywhere.
-
-The n-th spans of all rows under one case form a *layer*, and each layer has pieces of its own. Pieces of two layers may
-share keys, but no row sees a key in both.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, layers_of, n_layers
 from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
-from cqs.masks import Mask, NoMask
-from cqs.masks.algebra import cases_of
-from cqs.masks.cases import Cases
-from cqs.masks.runs import MOST_GAP
-from cqs.masks.spans import all_spans, most_spans
-from cqs.schedule.scratch import LEAST_STEP
 from cqs.types import Booleans, Integers
 
-__all__ = ["StepBytes", "least_rows", "step_bytes", "tables_of_steps"]
+__all__ = ["StepBytes", "step_bytes", "tables_of_steps"]
 
-_FAR = np.iinfo(np.int64).max
-_LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
-_COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
-_BLOCK_COST, _GAP_COST = 1024, 512  # keys that are computed while the mask is asked about a block, or a run after a gap
-
-
-def least_rows(region: Region) -> int:
-    """Return the fewest rows that are worth a block of their own under a block-sparse mask; see `row_blocks`.
-
-    If `tables_of_steps` cannot analyse them, each block takes as long as computing a few dozen rows.
-    """
-    cases = cases_of(region.mask)
-    if cases is None:
-        return LEAST_STEP
-    step = cases.blocks.query_step
-    if step >= LEAST_STEP:
-        return 1
-    if not all(map(most_spans, cases.shown)):
-        return LEAST_STEP
-    is_simple = cases.outside is None and cases.inside.has_spans
-    return 1 if is_simple or step >= _LEAST_STEP_OF_UNIONS or _rows_share_little(region) else LEAST_STEP
-
-
-def _rows_share_little(region: Region) -> bool:
-    """Whether some rows of the last run take less time alone than together, where each computes the keys of all."""
-    mask, run, keys = region.mask, region.queries[-1], _hull_of_keys(region)
-    rows = run[len(run) // 2 :][:LEAST_STEP]
-    n_together = prod(mask.lead) * len(rows) * sum(map(len, mask.reach(rows, keys)))
-    return _COST_ALONE * mask.count(rows, keys) < n_together
-
-
-def _hull_of_keys(region: Region) -> range:
-    return range(min(keys.start for keys in region.keys), max(keys.stop for keys in region.keys))
+_MOST_TABLES = 3  # that the temporary memory for many layers may be as large as
+_ROWS_AT_ONCE = 1024  # whose bounds are written together
 
 
 class StepBytes(NamedTuple):
@@ -69,22 +29,18 @@ class StepBytes(NamedTuple):
 
     of_row: int
     of_block: int  # beside that of its rows
+    of_single: int  # the same for a block of one row, in which the end of a chunk cuts only one layer
 
 
 def step_bytes(region: Region) -> StepBytes | None:
     """Return the memory that `tables_of_steps` needs, or None if it does not apply to the mask."""
-    cases = _cases(region.mask)
+    cases = layered_cases(region.mask)
     if cases is None:
         return None
-    n_layers = sum(most_spans(case) or 1 for case in cases.shown)
-    of_row = SPAN_BYTES * -(-n_layers // 2)
-    n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + len(region.keys)  # each takes as much as a row
-    return StepBytes(of_row, n_segments * of_row)
-
-
-def _cases(mask: Mask) -> Cases | None:
-    """Return `cases_of`, or the one case of a mask that has several spans and no blocks."""
-    return cases_of(mask) or (Cases(NoMask(), mask, None) if most_spans(mask) > 1 else None)
+    of_row = SPAN_BYTES * -(-n_layers(cases) // 2)
+    n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + 1  # each takes as much as a row
+    n_cuts = len(region.keys) - 1
+    return StepBytes(of_row, (n_segments + n_cuts) * of_row, n_segments * of_row + n_cuts * SPAN_BYTES)
 
 
 def tables_of_steps(
@@ -92,12 +48,12 @@ def tables_of_steps(
 ) -> Iterator[Tables] | None:
     """Return the tables of what blocks of rows see, each with at most `most_bytes` of bounds.
 
-    Returns None if the mask has neither blocks nor several spans, or there are no useful `_layers`. The same if the
+    Returns None if the mask has neither blocks nor several spans, or there are no useful `layers_of`. The same if the
     rows of a block may differ in their blocks of the mask or in what the task owns, see more than `most_keys` keys or
-    need more than `most_bytes`, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
+    need too many bytes, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
     order of their tokens.
     """
-    cases = _cases(region.mask)
+    cases = layered_cases(region.mask)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
         return None
     if any(one.stop > other.start for one, other in pairwise(region.keys)):
@@ -108,14 +64,16 @@ def tables_of_steps(
     if ((step or region.foreign) and np.any(np.diff(runs))) or (step and np.any(np.diff(tokens // step))):
         return None
     heights = ends[:, 1] - ends[:, 0]
+    if n_layers(cases) > max(FEW_LAYERS, _MOST_TABLES * most_bytes // (SPAN_BYTES // 2 * heights.sum())):
+        return None
     places = np.cumsum(heights) - heights
-    hull = _hull_of_keys(region)
+    hull = region.key_hull
     queries = region.tokens_of(np.arange(heights.sum()) + np.repeat(ends[:, 0] - places, heights))
-    layers = _layers(cases, queries, hull, heights)
+    layers = layers_of(cases, queries, hull, heights)
     if layers is None:
         return None
     spans, are_inside = layers
-    some, every = _hulls(spans, places)
+    some, every = hulls_of(spans, places)
     pieces = _pieces(region, runs[:, 0], _met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some), every)
     n_bytes = 2 * np.int32().itemsize * heights * np.bincount(pieces.block[pieces.is_bounded], minlength=len(blocks))
     if np.bincount(pieces.block, pieces.last - pieces.first).max(initial=0) > most_keys or n_bytes.max() > most_bytes:
@@ -152,9 +110,11 @@ class _Seen:
         heights = self.ends[block, 1] - self.ends[block, 0]
         n_bounds = 2 * heights * is_bounded
         at, bounds = (np.cumsum(n_bounds) - n_bounds) * is_bounded, np.empty(n_bounds.sum(), np.int32)
-        bounded = (column[is_bounded] for column in (at, layer, self.places[block], heights, first, last))
-        for to, n, place, height, start, stop in zip(*bounded, strict=True):
-            bounds[to : to + 2 * height] = (self.spans[:, n, place : place + height].clip(start, stop) - start).ravel()
+        for alike in _of_equal_height(heights * is_bounded):
+            rows, start = np.arange(heights[alike[0, 0]]), first[alike]
+            spans = self.spans[:, layer[alike], self.places[block[alike]] + rows]
+            starts, stops = np.minimum(np.maximum(spans, start), last[alike]) - start
+            bounds[at[alike] + rows], bounds[at[alike] + len(rows) + rows] = starts, stops
         in_chunk, token = first - self.region.key_starts[0][chunk], first * (self.region.scores is not None)
         return Tables(
             np.column_stack([self.ends[blocks.start : blocks.stop], cuts[:-1] - cuts[0], cuts[1:] - cuts[0]]),
@@ -166,43 +126,11 @@ class _Seen:
         )
 
 
-def _layers(cases: Cases, queries: Integers, cols: range, heights: Integers) -> tuple[Integers, list[bool]] | None:
-    """Return `all_spans` under both cases, `(2, layers, queries)`, and which layers are inside.
-
-    None if they are unknown, or if arrays put the n-th spans of a block's rows far apart: the gaps would be computed.
-    """
-    of_cases, are_inside = [], []
-    for case, is_inside in zip(cases.shown, (True, False), strict=False):
-        if (spans := all_spans(case, queries, cols)) is None:
-            return None
-        if case.arrays and spans.shape[1] > 1 and _has_wide_gaps(spans, heights):
-            return None
-        of_cases.append(spans)
-        are_inside += [is_inside] * spans.shape[1]
-    return np.concatenate(of_cases, axis=1), are_inside
-
-
-def _has_wide_gaps(spans: Integers, heights: Integers) -> bool:
-    """Whether it pays to skip the keys between the spans of a layer that no row of a block sees in it."""
-    n_keys, n_gaps, blocks = 0, 0, np.repeat(np.arange(len(heights)), heights)
-    for starts, stops in zip(*spans, strict=True):
-        block = blocks[is_seen := starts < stops]
-        starts, stops = (x[np.lexsort((x, block))] for x in (starts[is_seen], stops[is_seen]))
-        gaps = (starts[1:] - stops[:-1])[block[1:] == block[:-1]]
-        skipped = gaps[gaps > MOST_GAP]
-        n_keys, n_gaps = n_keys + int(skipped.sum()), n_gaps + len(skipped)
-    return n_keys > max(_BLOCK_COST * len(heights), _GAP_COST * n_gaps)
-
-
-def _hulls(spans: Integers, places: Integers) -> tuple[Integers, Integers]:
-    """Return the keys that some row of each block sees, and those that every row sees, `(2, layers, blocks)` each.
-
-    These are the first key and the one after the last. `places` are the positions of the blocks' first rows.
-    """
-    first, last = spans
-    first, last = np.where(first < last, first, _FAR), np.where(first < last, last, 0)
-    some = np.stack([np.minimum.reduceat(first, places, 1), np.maximum.reduceat(last, places, 1)])
-    return some, np.stack([np.maximum.reduceat(first, places, 1), np.minimum.reduceat(last, places, 1)])
+def _of_equal_height(heights: Integers) -> Iterator[Integers]:
+    """Yield the indices `(n, 1)` of pieces that have the same number of rows, and not 0, some at a time."""
+    for height in set(heights.tolist()) - {0}:
+        indices, step = np.argwhere(heights == height), max(_ROWS_AT_ONCE // height, 1)
+        yield from (indices[n : n + step] for n in range(0, len(indices), step))
 
 
 def _met(
@@ -211,7 +139,7 @@ def _met(
     """Return block, layer, start and stop of each part of a segment that a layer meets, in the order of segments.
 
     `segments` are the keys that are inside or outside for all rows of a block alike, `(blocks, segments)`. `some` is
-    the first of the `_hulls`.
+    the first of the `hulls_of`.
     """
     starts, stops, is_inside = segments
     first, last = some[..., None]  # (layers, blocks, 1)
@@ -219,13 +147,13 @@ def _met(
     block, segment, layer = np.nonzero(is_met.transpose(1, 2, 0))
     starts = np.maximum(starts[block, segment], first[layer, block, 0])
     stops = np.minimum(stops[block, segment], last[layer, block, 0])
-    return block.astype(np.int32), layer.astype(np.int8), starts, stops
+    return block.astype(np.int32), layer.astype(np.int32), starts, stops
 
 
 def _pieces(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> _Pieces:
     """Cut what `_met` returns at the ends of chunks, and leave out what other tasks own.
 
-    `runs` are the runs of queries that the blocks belong to. `every` is the second of the `_hulls`.
+    `runs` are the runs of queries that the blocks belong to. `every` is the second of the `hulls_of`.
     """
     blocks, layers, starts, stops = met
     of_chunks, n_keys = region.key_starts
