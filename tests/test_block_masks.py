@@ -95,7 +95,7 @@ def test_large_blocks_are_exact_in_float32_for_any_number_of_workers(kernel: str
         (Blocks(np.eye(8, dtype=bool), 50) | Causal(), True),
         ((Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70, 70)) & Causal(), True),
         (Blocks(np.eye(8, dtype=bool), 50) | Documents([200, 200]) | Sinks(20), True),
-        (Blocks(np.eye(8, dtype=bool), 50) | SlidingWindow(70) | Sinks(20) | Sinks(9) | Sinks(8) | Sinks(7), True),
+        (Blocks(np.eye(8, dtype=bool), 50) | Documents([200, 200]) | Sinks(20) | Sinks(9) | Sinks(8) | Sinks(7), True),
         (Causal(), False),
     ],
     ids=str,

@@ -25,7 +25,7 @@ STREAMING = SlidingWindow(20) | Sinks(3)
 windows = st.builds(SlidingWindow, st.integers(0, 30), st.integers(0, 9), st.integers(-60, 60))
 simple = windows | st.sampled_from([Causal(), Sinks(3), Sinks(40), PrefixLM(50), Documents([90, 30, 80])])
 parts = simple | simple.map(invert) | st.builds(and_, simple, simple) | st.builds(or_, simple, simple)
-unions_and_holes = st.builds(or_, windows, parts) | st.builds(and_, windows.map(invert), parts)
+rules = st.builds(or_, windows, parts) | st.builds(and_, windows.map(invert), parts)
 
 
 def sparse(n: int, size: tuple[int, int], share: float = 0.1) -> Blocks:
@@ -67,9 +67,7 @@ def times_computed(region: Region, table: Tables) -> np.ndarray:
     return times
 
 
-@given(
-    rule=unions_and_holes, join=st.sampled_from([and_, or_, lambda _, rule: rule]), height=st.sampled_from([1, 7, 64])
-)
+@given(rule=rules, join=st.sampled_from([and_, or_, lambda _, rule: rule]), height=st.sampled_from([1, 7, 64]))
 @example(rule=STREAMING | Ranges(0, N * (np.arange(N) % 50 == 0)), join=or_, height=7)  # with global queries
 def test_tables_show_each_visible_pair_of_the_task_once(rule: Mask, join: Any, height: int) -> None:
     mask = join(sparse(N, (height, 11), 0.4), rule).bind((), 1, N, N)
