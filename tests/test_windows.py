@@ -26,7 +26,7 @@ from cqs.testing import assert_exact
 
 X = np.random.default_rng(0).standard_normal((2, 600, 8)).astype(np.float32)
 
-TAKEN = "used by another process|denied" if IS_WINDOWS else "used by another process"
+TAKEN = "used by another process|denied|Sharing violation" if IS_WINDOWS else "used by another process"
 pytestmark = pytest.mark.skipif(
     not (IS_WINDOWS or Path("/proc/self/fd").is_dir()), reason="needs Windows, or Linux, which tells what is open"
 )
