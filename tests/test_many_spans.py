@@ -1,7 +1,7 @@
 """Unions of many rules, such as neighbourhoods in images and graphs, cost about as much as the keys that they show."""
 
 from functools import reduce
-from operator import or_
+from operator import and_, or_
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import cqs
 from cqs.engines import LocalEngine
 from cqs.kernels import Region
 from cqs.kernels.numba.heights import most_rows
+from cqs.kernels.numba.steps import tables_of_steps
 from cqs.masks import Causal, KeyLengths, Mask, Ranges, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -56,6 +57,7 @@ def check_both_passes(mask: Mask, kernel: str, workers: int) -> None:
 def test_results_are_exact_without_asking_rectangle_by_rectangle(
     mask: Mask, kernel: str, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("cqs.kernels.numba.layers._SHORT", 0)
     monkeypatch.delattr("cqs.kernels.numba.seen.BlockTables._one_by_one")
     monkeypatch.delattr("cqs.kernels.region.hidden_rectangles")
     check_both_passes(mask, kernel=kernel, workers=workers)
@@ -63,7 +65,8 @@ def test_results_are_exact_without_asking_rectangle_by_rectangle(
 
 @pytest.mark.parametrize("workers", [1, 3])
 def test_single_rows_are_exact(workers: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cqs.kernels.numba.heights._spans_share_little", lambda _: True)  # as in a larger graph
+    monkeypatch.setattr("cqs.kernels.numba.layers._SHORT", 0)
+    monkeypatch.setattr("cqs.kernels.numba.heights._spans_share_little", lambda *_: True)  # as in a larger graph
     check_both_passes(MASKS["graph"], kernel="numba", workers=workers)
 
 
@@ -72,6 +75,18 @@ def test_rows_are_alone_if_they_share_few_keys_and_fewer_if_their_bounds_would_n
     partly_dense = graph(n, 2) | Ranges(0, n * (np.arange(n) < n // 3))
     masks = graph(n, 2), partly_dense, image(n), dilated(100)
     assert [most_rows(Region.whole(n, n, mask), 512, 120_000) for mask in masks] == [1, 512, 512, 100]
+
+
+def test_a_few_rows_do_not_decide_for_all() -> None:
+    n = 20_000
+    middle = Ranges(0, n * (abs(np.arange(n) - n // 2) < 50))
+    masks = graph(n, 3) & ~middle, graph(n, 3) & middle
+    assert [most_rows(Region.whole(n, n, mask), 512, 1 << 18) for mask in masks] == [1, 512]
+
+
+def test_a_short_sequence_gets_flags_if_layers_would_compute_its_keys_several_times() -> None:
+    assert tables_of_steps(Region.whole(N, N, graph(N)), [N], [range(N)], 10**6, 1 << 18) is None
+    check_both_passes(MASKS["graph"], kernel="numba", workers=1)
 
 
 @pytest.mark.parametrize("keys", [(range(100), range(200, N)), (range(200, N), range(100))], ids=["sorted", "unsorted"])
@@ -101,4 +116,11 @@ def test_a_batch_entry_has_no_more_spans_than_its_plan_counts() -> None:
 def test_budgets_hold(mask: Mask, kernel: str, tmp_path: Path) -> None:
     options = {"mask": mask, "memory": "9 MiB", "kernel": kernel}
     plan, peak = measured(Call(((1, 6000, 16),) * 3, "float32", False, "file", options), tmp_path)
+    assert peak <= plan.projected_bytes
+
+
+def test_a_budget_holds_for_an_intersection_of_many_rules(tmp_path: Path) -> None:
+    mask = reduce(and_, [Ranges(np.arange(6000) % n, 64) for n in range(1, 30)])
+    shapes, options = ((1, 6000, 4), (1, 64, 4), (1, 64, 4)), {"mask": mask, "memory": "3 MiB", "kernel": "numpy"}
+    plan, peak = measured(Call(shapes, "float32", False, "given", options), tmp_path)
     assert peak <= plan.projected_bytes

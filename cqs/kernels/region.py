@@ -73,7 +73,7 @@ class Region:
     @property
     def key_hull(self) -> range:
         """The tokens from the first key to the last."""
-        return range(min(keys.start for keys in self.keys), max(keys.stop for keys in self.keys))
+        return range(min((x.start for x in self.keys), default=0), max((x.stop for x in self.keys), default=0))
 
     @lazy_property
     def is_masked(self) -> bool:

@@ -63,12 +63,6 @@ class _Pair(Mask):
         """Whether both masks are aligned."""
         return self.left.is_aligned and self.right.is_aligned
 
-    @lazy_property
-    def most_spans(self) -> int:
-        """Sum of those of all parts, less one for each `&`."""
-        of_parts = [part.most_spans for part in self.parts()]
-        return 0 if not all(of_parts) else 1 if self.has_spans else sum(of_parts) - self._needed(len(of_parts)) + 1
-
     @property
     def query_step(self) -> int:
         """Greatest common divisor of the steps of both masks."""
@@ -102,16 +96,6 @@ class _Pair(Mask):
     def spans(self, queries: Integers, cols: range) -> Integers | None:
         """Return the one span of each query, or None if some query sees several."""
         return self.all_spans(queries, cols)[:, 0] if self.has_spans else Mask.spans(self, queries, cols)
-
-    def all_spans(self, queries: Integers, cols: range) -> Integers:
-        """Combine the spans of all parts."""
-        parts = list(self.parts())
-        spans = np.concatenate([part.all_spans(queries, cols) for part in parts], axis=1)
-        return covered(spans, self._needed(len(parts)))[:, : 1 if self.has_spans else None]
-
-    def _needed(self, n_parts: int) -> int:
-        """Return how many parts must show a pair for it to be visible."""
-        return n_parts if isinstance(self, And) else 1
 
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
@@ -204,6 +188,17 @@ class And(_Pair):
         """Whether every query sees contiguous keys under both masks."""
         return self.left.has_spans and self.right.has_spans
 
+    @lazy_property
+    def most_spans(self) -> int:
+        """One more than the gaps of both masks."""
+        left, right = self.left.most_spans, self.right.most_spans
+        return left + right - 1 if left and right else 0
+
+    def all_spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the keys that the spans of both masks cover."""
+        spans = np.concatenate([mask.all_spans(queries, cols) for mask in (self.left, self.right)], axis=1)
+        return covered(spans, times=2)
+
     def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
         """Return the intersection of the `spans` of both masks."""
         left, right = (mask.spans_of(entries, queries, cols) for mask in (self.left, self.right))
@@ -253,6 +248,17 @@ class Or(_Pair):
     def has_spans(self) -> bool:
         """Whether every query sees the first keys under both masks."""
         return isinstance(self.left, OF_FIRST_KEYS) and isinstance(self.right, OF_FIRST_KEYS)
+
+    @lazy_property
+    def most_spans(self) -> int:
+        """Sum of those of all parts, unless they all begin with the first key."""
+        of_parts = [1] if self.has_spans else [part.most_spans for part in self.parts()]
+        return sum(of_parts) if all(of_parts) else 0
+
+    def all_spans(self, queries: Integers, cols: range) -> Integers:
+        """Return the keys that the spans of any part cover."""
+        spans = np.concatenate([part.all_spans(queries, cols) for part in self.parts()], axis=1)
+        return covered(spans, times=1)[:, : self.most_spans]
 
     def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
         """Return the longer `spans` of both masks."""

@@ -259,7 +259,8 @@ class Mask(ABC):
 
     def _rows_at_once(self, query: Integers) -> int:
         """Return for how many rows segments are computed together, given one of them."""
-        return max(MOST_SEGMENTS // ((2 * self.most_spans or self.edges(query).shape[1]) + 1), 1)
+        n_edges = 2 * self.most_spans if self.most_spans > 1 else self.edges(query).shape[1]
+        return max(MOST_SEGMENTS // (n_edges + 1), 1)
 
     def _heads(self) -> Iterator["Mask"]:
         return (self.at(index) for index in np.ndindex(*self.lead))

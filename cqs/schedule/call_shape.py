@@ -107,7 +107,8 @@ class CallShape:
     @property
     def n_small_blocks(self) -> int:
         """Most blocks of rows that the mask adds in the compiled kernel."""
-        return self.n_queries if self.may_scatter else -(-self.n_queries // self.query_step) if self.query_step else 0
+        step = 1 if self.may_scatter else self.query_step
+        return -(-self.n_queries // step) if step else 0
 
     @property
     def is_shared(self) -> bool:

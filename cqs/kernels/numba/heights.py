@@ -4,7 +4,7 @@ from math import prod
 
 import numpy as np
 
-from cqs.kernels.numba.layers import FEW_LAYERS, keys_together, layered_cases, n_layers
+from cqs.kernels.numba.layers import FEW_LAYERS, costs_of, layered_cases, n_layers
 from cqs.kernels.region import Region
 from cqs.masks.algebra import cases_of
 from cqs.schedule.call_shape import may_scatter
@@ -15,6 +15,7 @@ __all__ = ["least_rows", "most_rows"]
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
 _COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
 _SPAN_COST, _ROW_COST = 400, 4000  # the same of each of its spans, and of the row itself
+_ROWS_A_SAMPLE, _MOST_SAMPLES = 512, 32
 _LAYER_BYTES = 12  # in a table, for each row: two bounds, and more for the layers that the end of a chunk cuts
 
 
@@ -37,12 +38,12 @@ def least_rows(region: Region) -> int:
 
 def most_rows(region: Region, n_rows: int, most_bytes: int) -> int:
     """Return the most rows of a masked block: `n_rows`, unless spans are scattered, or too many for `most_bytes`."""
-    cases = layered_cases(region.mask)
+    cases = layered_cases(region)
     if cases is None:
         return n_rows
-    if may_scatter(region.mask) and _spans_share_little(region):
-        return 1
     n_fitting = most_bytes // (_LAYER_BYTES * n_layers(cases))
+    if may_scatter(region.mask) and _spans_share_little(region, min(max(n_fitting, 2), PANEL)):
+        return 1
     return min(n_fitting, n_rows) if n_layers(cases) > FEW_LAYERS and n_fitting >= LONGEST_VECTOR else n_rows
 
 
@@ -54,16 +55,16 @@ def _rows_share_little(region: Region) -> bool:
     return _COST_ALONE * mask.count(rows, keys) < n_together
 
 
-def _spans_share_little(region: Region) -> bool:
-    """Whether rows from all over the region take less time alone than those of a panel in the middle take together."""
+def _spans_share_little(region: Region, height: int) -> bool:
+    """Whether rows take less time alone than together, in samples of `height` rows from all over the region."""
     mask, keys, n_rows = region.mask, region.key_hull, region.n_rows
     if region.n_columns * mask.most_spans <= _ROW_COST:
         return False
-    middle = max(region.queries, key=len)
-    middle = middle[max(len(middle) - PANEL, 0) // 2 :][:PANEL]
-    together = min(keys_together(mask.all_spans(np.array(middle), keys), np.array([len(middle)])))
-    if together <= _ROW_COST:
-        return False
-    starts, stops = mask.all_spans(region.tokens_of(np.linspace(0, n_rows - 1, PANEL).astype(np.int64)), keys)
-    alone = (_COST_ALONE * (stops - starts).sum() + _SPAN_COST * np.count_nonzero(starts < stops)) / PANEL
-    return bool((together - alone) * region.n_columns / len(keys) > _ROW_COST)
+    n_samples, saved = min(-(-n_rows // _ROWS_A_SAMPLE), _MOST_SAMPLES), 0.0
+    for n in range(n_samples):
+        first = max(n_rows - height, 0) * (2 * n + 1) // (2 * n_samples)
+        rows = max((part for _, part in region.query_runs(range(first, first + height))), key=len)
+        starts, stops = spans = mask.all_spans(region.tokens_of(np.array(rows)), keys)
+        alone = (_COST_ALONE * (stops - starts).sum() + _SPAN_COST * np.count_nonzero(starts < stops)) / len(rows)
+        saved += (min(costs_of(spans, np.array([len(rows)]))) - alone) / n_samples
+    return bool(saved * region.n_columns / len(keys) > _ROW_COST)

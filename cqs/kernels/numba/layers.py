@@ -6,7 +6,8 @@ share keys, but no row sees a key in both.
 
 import numpy as np
 
-from cqs.masks import Mask, NoMask
+from cqs.kernels.region import Region
+from cqs.masks import NoMask
 from cqs.masks.algebra import cases_of
 from cqs.masks.cases import Cases
 from cqs.masks.runs import MOST_GAP
@@ -14,16 +15,24 @@ from cqs.masks.spans import FEW_SPANS
 from cqs.schedule.scratch import PANEL
 from cqs.types import Integers
 
-__all__ = ["FEW_LAYERS", "hulls_of", "keys_together", "layered_cases", "layers_of", "n_layers"]
+__all__ = ["FEW_LAYERS", "costs_of", "hulls_of", "layered_cases", "layers_of", "n_layers"]
 
 FEW_LAYERS = 2 * FEW_SPANS  # for which any block has the memory
+_SHORT = 1024  # keys
 _FAR = np.iinfo(np.int64).max
 _FLAG_COST = 3  # keys that are computed in the time of one for which the mask is also evaluated
 _BLOCK_COST, _GAP_COST = 1024, 512  # keys that are computed while the mask is asked about a block, or a run after a gap
 
 
-def layered_cases(mask: Mask) -> Cases | None:
-    """Return `cases_of`, or the one case of a mask that has several spans and no blocks."""
+def layered_cases(region: Region) -> Cases | None:
+    """Return `cases_of`, or the one case of a mask that has several spans and no blocks.
+
+    None for many spans in a short sequence: layers would compute its keys several times, while one table of flags
+    serves all heads of a batch.
+    """
+    mask = region.mask
+    if mask.most_spans > FEW_SPANS and region.key_hull.stop <= _SHORT:
+        return None
     return cases_of(mask) or (Cases(NoMask(), mask, None) if mask.most_spans > 1 else None)
 
 
@@ -43,7 +52,7 @@ def layers_of(cases: Cases, queries: Integers, cols: range, heights: Integers) -
             return None
         spans = spans.reshape(2, -1, len(queries))
         if spans.shape[1] > (1 if case.arrays else FEW_SPANS) and len(heights) < len(queries):
-            by_layers, by_asking = keys_together(spans, heights)
+            by_layers, by_asking = costs_of(spans, heights)
             if by_asking < by_layers:
                 return None
         of_cases.append(spans)
@@ -51,7 +60,7 @@ def layers_of(cases: Cases, queries: Integers, cols: range, heights: Integers) -
     return np.concatenate(of_cases, axis=1) if len(of_cases) > 1 else of_cases[0], are_inside
 
 
-def keys_together(spans: Integers, heights: Integers) -> tuple[float, float]:
+def costs_of(spans: Integers, heights: Integers) -> tuple[float, float]:
     """Estimate the time for blocks of rows, in keys of each row: by layers, and by asking the mask about each block.
 
     A panel computes each layer from its first key to its last. That includes the gaps between scattered spans, and a

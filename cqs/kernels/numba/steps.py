@@ -16,6 +16,7 @@ from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, layers
 from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
+from cqs.masks.cases import Cases
 from cqs.types import Booleans, Integers
 
 __all__ = ["StepBytes", "step_bytes", "tables_of_steps"]
@@ -34,13 +35,17 @@ class StepBytes(NamedTuple):
 
 def step_bytes(region: Region) -> StepBytes | None:
     """Return the memory that `tables_of_steps` needs, or None if it does not apply to the mask."""
-    cases = layered_cases(region.mask)
+    cases = layered_cases(region)
     if cases is None:
         return None
-    of_row = SPAN_BYTES * -(-n_layers(cases) // 2)
+    of_row = _row_bytes(cases)
     n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + 1  # each takes as much as a row
     n_cuts = len(region.keys) - 1
     return StepBytes(of_row, (n_segments + n_cuts) * of_row, n_segments * of_row + n_cuts * SPAN_BYTES)
+
+
+def _row_bytes(cases: Cases) -> int:
+    return SPAN_BYTES * -(-n_layers(cases) // 2)
 
 
 def tables_of_steps(
@@ -53,7 +58,7 @@ def tables_of_steps(
     need too many bytes, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
     order of their tokens.
     """
-    cases = layered_cases(region.mask)
+    cases = layered_cases(region)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
         return None
     if any(one.stop > other.start for one, other in pairwise(region.keys)):
@@ -64,7 +69,7 @@ def tables_of_steps(
     if ((step or region.foreign) and np.any(np.diff(runs))) or (step and np.any(np.diff(tokens // step))):
         return None
     heights = ends[:, 1] - ends[:, 0]
-    if n_layers(cases) > max(FEW_LAYERS, _MOST_TABLES * most_bytes // (SPAN_BYTES // 2 * heights.sum())):
+    if n_layers(cases) > FEW_LAYERS and _row_bytes(cases) * heights.sum() > _MOST_TABLES * most_bytes:
         return None
     places = np.cumsum(heights) - heights
     hull = region.key_hull
