@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 IS_WINDOWS = os.name == "nt"
@@ -10,8 +11,11 @@ NO_FILE = "" if IS_WINDOWS else "No such file"  # how the system says that there
 KILL_SELF = "import os; os.kill(os.getpid(), 9)"  # nothing can catch this signal, and Windows has no name for it
 KILLED = 9 if IS_WINDOWS else -9  # what a process returns after it
 
+needs_long_double = pytest.mark.skipif(np.finfo(np.longdouble).nmant < 60, reason="there is no type wider than float64")
 needs_unix = pytest.mark.skipif(IS_WINDOWS, reason="uses signals, users, limits or calls that only Unix has")
-needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").is_dir(), reason="asks Linux which files are open")
+needs_proc = pytest.mark.skipif(
+    IS_WINDOWS or not Path("/proc/self/fd").is_dir(), reason="asks Linux which files are open"
+)
 
 
 def link(path: Path, target: str | Path) -> None:

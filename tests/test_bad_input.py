@@ -8,6 +8,7 @@ import array_api_strict
 import numpy as np
 import pytest
 from allocations import traced
+from systems import needs_long_double
 
 import cqs
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, QuorumError, ShapeError, TileError
@@ -64,7 +65,7 @@ def test_shapes_that_do_not_fit(shapes: Any, words: tuple[str, ...]) -> None:
         ("int64", "q.astype('float64')"),
         ("complex64", "real numbers"),
         ("bool", "q.astype('float32')"),
-        ("longdouble", "q.astype('float64')"),
+        pytest.param("longdouble", "q.astype('float64')", marks=needs_long_double),
         (">f4", "q.astype('float32')"),
         (">f8", "q.astype('float64')"),
         ("datetime64[s]", "the same for q and k: `(q - k.min()) / np.timedelta64(1, 's')`"),

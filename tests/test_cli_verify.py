@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 from command_line import Run, assert_refused
+from systems import link
 
 import cqs
 
@@ -157,7 +158,7 @@ def test_an_output_is_only_read(cli: Run, qkv: Any, name: str, monkeypatch: pyte
     with monkeypatch.context() as patch:  # permissions would not stop root
         patch.setattr("os.access", lambda path, mode: Path(path).resolve() != Path.cwd().resolve())
         assert cli(f"verify inputs.npz {name}")[0] == 0
-    Path(name).symlink_to(Path(name).rename("3f2a"))  # as in the caches of DVC and Hugging Face
+    link(Path(name), Path(name).rename("3f2a"))  # as in the caches of DVC and Hugging Face
     assert cli(f"verify inputs.npz {name} --memory 20MiB")[0] == 0
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from systems import needs_long_double
 
 import cqs
 from cqs.kernels.numba.modules import compiled
@@ -43,7 +44,7 @@ SMALL = np.concatenate([np.geomspace(1e-300, 1, 50_000), np.linspace(0, 1, 10_00
 BOTH = np.concatenate([SMALL, -SMALL, np.linspace(-30, 30, 9_997), [np.inf, -np.inf, 1e308]])
 
 
-@pytest.mark.skipif(np.finfo(np.longdouble).nmant < 60, reason="there is no wider type to compare with")
+@needs_long_double
 @pytest.mark.parametrize(
     ("which", "function", "x", "most"),
     [

@@ -210,6 +210,7 @@ def test_files_come_and_go(qkv: list[np.ndarray], tmp_path: Path) -> None:
     for devices in (on_host(1), [SlowDevice(1), SlowDevice(2)]):
         out = cqs.attention(*paths, memory="2.4 MiB", devices=devices, out=tmp_path / "out.npy", is_causal=True)
         assert_exact(np.asarray(out), *qkv, is_causal=True)
+        del out  # which Windows could not replace
 
 
 def test_a_budget_that_is_too_small_is_refused(qkv: list[np.ndarray]) -> None:

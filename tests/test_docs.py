@@ -5,8 +5,8 @@ The site itself is built by `python docs/build.py`, which fails on any warning o
 
 import re
 import sys
+import tomllib
 from collections.abc import Iterator
-from importlib.metadata import requires
 from pathlib import Path
 from posixpath import normpath
 
@@ -220,7 +220,8 @@ def test_a_lesson_that_needs_something_missing_is_not_run(tmp_path: Path, monkey
 
 
 def test_lessons_in_a_browser_have_all_that_cqs_needs() -> None:
-    needed = {re.split(r"[^\w-]", line)[0] for line in requires("cqs-attention") or () if "extra ==" not in line}
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text("utf-8"))["project"]
+    needed = {re.split(r"[^\w-]", line)[0] for line in project["dependencies"]}
     assert needed < {*OF_PYODIDE, *OF_PYPI}
 
 

@@ -69,5 +69,5 @@ def test_masks_are_named_by_what_the_page_evaluates():
 def test_the_page_asks_for_nothing_from_elsewhere():
     for path in EXPLORER.iterdir():
         if path.suffix in {".js", ".html", ".css"}:
-            text = path.read_text().replace("http://www.w3.org/2000/svg", "")
+            text = path.read_text("utf-8").replace("http://www.w3.org/2000/svg", "")
             assert not any(word in text for word in ("http:", "https:", "fetch(", "XMLHttpRequest", "@import", "url("))

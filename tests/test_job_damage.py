@@ -1,7 +1,6 @@
 """Jobs: damaged files, full disks and denied access do no harm, and results that are there stay there."""
 
 import errno
-import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ from cqs.engines import LocalEngine
 from cqs.errors import SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
-from cqs.sources.files import hold
+from cqs.sources.files import hold, release
 from cqs.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -195,7 +194,7 @@ def test_a_result_that_another_run_is_writing_is_left_to_it(qkv: Arrays, job: Pa
     try:
         assert cqs.work(*qkv, job=job) == 1
     finally:
-        os.close(held)
+        release(held, job / "results" / "000003.npz")
     assert cqs.work(*qkv, job=job) == 0
 
 

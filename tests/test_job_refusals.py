@@ -273,6 +273,7 @@ def test_a_file_that_is_rewritten_through_a_memory_map_is_another_input(tmp_path
     mapped = np.load(path, mmap_mode="r+")
     mapped[...] = rng.standard_normal(mapped.shape)
     mapped.flush()
+    del mapped
     os.utime(path, ns=(times.st_atime_ns, times.st_mtime_ns))  # as on file systems that do not notice the write
     with pytest.raises(OptionError, match="`job` must be of this call: it was started with another `q`"):
         cqs.attention(path, path, path, **call)
@@ -327,6 +328,7 @@ def test_the_last_head_of_a_file_may_be_rewritten_without_a_new_time(tmp_path: P
     times, mapped = path.stat(), np.load(path, mmap_mode="r+")
     mapped[-1] += 1
     mapped.flush()
+    del mapped
     os.utime(path, ns=(times.st_atime_ns, times.st_mtime_ns))
     with pytest.raises(OptionError, match="another `q`"):
         cqs.attention(path, *qkv[1:], job=job)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from systems import needs_long_double
 
 import cqs
 from cqs.engines import LocalEngine
@@ -147,7 +148,7 @@ def test_what_is_not_finite_takes_no_digits_from_other_columns(kernel: str, dtyp
     np.testing.assert_array_equal(cqs.attention(x, x, v, kernel=kernel), [[[small, np.inf, np.nan]] * 2])
 
 
-@pytest.mark.parametrize(("dtype", "least"), [("float32", 103), ("float64", 744)])
+@pytest.mark.parametrize(("dtype", "least"), [("float32", 103), pytest.param("float64", 744, marks=needs_long_double)])
 def test_the_smallest_weights_have_exact_gradients(dtype: str, least: int) -> None:
     """Their sums with large values are normal numbers, and count."""
     distances = np.linspace(0, least, 60)[1:]

@@ -18,7 +18,7 @@ from cqs.backend import HostDevice
 from cqs.engines import LocalEngine
 from cqs.errors import BackendError, DTypeError, OptionError, OutputError, ShapeError, SourceError
 from cqs.sources import SliceInput
-from cqs.sources.hdf5 import holds_hdf5_lock
+from cqs.sources.hdf5 import holds_hdf5_lock, stamp_of
 from cqs.sources.slices import SliceOutput
 
 h5py = pytest.importorskip("h5py")
@@ -348,3 +348,11 @@ def test_another_process_converts_as_astype_does(tmp_path: Path) -> None:
     with h5py.File(tmp_path / "x.h5") as file:
         sent = pickle.dumps(SliceInput.of(file["k"].astype("float64"), "k"))
     np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 5), np.ones((1, 5, 4)), strict=True)
+
+
+def test_a_file_has_a_stamp_with_the_driver_of_windows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["x"] = X
+    monkeypatch.setattr(h5py.File, "driver", "windows")
+    with h5py.File(tmp_path / "x.h5") as file:
+        assert stamp_of(file["x"]) is not None

@@ -21,7 +21,7 @@ import pytest
 import zarr
 from hypothesis import given
 from hypothesis import strategies as st
-from systems import link, needs_unix
+from systems import link, needs_proc, needs_unix
 
 import cqs
 from cqs.errors import CQSError, DTypeError, OptionError, SourceError
@@ -252,6 +252,7 @@ def test_a_source_goes_to_another_process_as_a_path(files: list[Path]) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["npy", "zarr"])
+@needs_unix
 def test_other_processes_need_neither_the_same_folder_nor_the_same_inode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
 ) -> None:
@@ -282,7 +283,7 @@ def test_a_task_opens_a_file_once(files: list[Path]) -> None:
     assert opening.call_count == 1
 
 
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files that Linux has")
+@needs_proc
 def test_an_idle_worker_holds_no_file(files: list[Path]) -> None:
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
         cqs.attention(*files, workers=3, engine=pool)

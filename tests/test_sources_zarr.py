@@ -173,6 +173,7 @@ def test_an_array_that_is_marked_as_not_complete(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["written to", "removed", "directory removed"])
+@needs_unix  # Windows refuses the changes while the next chunk is read
 def test_a_chunk_that_changes_during_the_run(tmp_path: Path, change: str) -> None:
     array = stored(tmp_path / "x.zarr", chunks=(1, 1, 5, 4))
     changed = threading.Event()

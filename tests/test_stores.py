@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import zarr
-from systems import link
+from systems import link, needs_unix
 
 import cqs
 from cqs.errors import CQSError, OptionError, OutputError, SourceError
@@ -175,6 +175,7 @@ def test_an_output_that_is_an_input_is_found_behind_a_link_to_its_file(tmp_path:
             cqs.attention(Q, file.create_virtual_dataset("view", layout), V, out=file["k"], memory="4 MiB")
 
 
+@needs_unix
 def test_a_run_that_fails_leaves_the_file_of_a_run_that_took_over(tmp_path: Path) -> None:
     first = NpyOutput.create(tmp_path / "out.npy", V.shape, V.dtype)
     (tmp_path / "out.npy.unfinished").unlink()  # as a second run does where locks have no effect

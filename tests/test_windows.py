@@ -22,6 +22,7 @@ import cqs
 from cqs.errors import OutputError
 from cqs.sources.files import rename
 from cqs.sources.npy_output import NpyOutput
+from cqs.sources.overlap import is_same_file
 from cqs.testing import assert_exact
 
 X = np.random.default_rng(0).standard_normal((2, 600, 8)).astype(np.float32)
@@ -162,3 +163,10 @@ def test_a_run_that_waits_to_rename_its_output_still_holds_it(tmp_path: Path, mo
     monkeypatch.setattr("cqs.sources.files.rename", waiting)
     assert_exact(np.array(cqs.attention(X, X, X, out=path)), X, X, X)
     assert refused == [path]
+
+
+def test_files_without_numbers_are_told_apart_by_their_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, other = tmp_path / "one", tmp_path / "other"
+    monkeypatch.setattr(Path, "stat", lambda *_, **__: os.stat_result((0,) * 10))
+    assert is_same_file(one, other / ".." / "one")
+    assert not is_same_file(one, other)

@@ -105,7 +105,7 @@ def input_of(path: str) -> FileInput:
     _refuse_archive(path)
     try:
         array = np.load(path, mmap_mode="r", allow_pickle=False)
-    except _UNREADABLE:
+    except (*_UNREADABLE, OSError):  # Windows reports a truncated file as a lack of memory
         return path  # reading it later raises an error that explains the problem
     return path if array.flags.c_contiguous else _as_saved(array)
 

@@ -6,6 +6,7 @@ import sys
 from dataclasses import replace
 from functools import partial
 from math import prod
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
@@ -21,6 +22,7 @@ from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE
+from cqs.sources.overlap import is_same_file
 from cqs.units import format_seconds, shortened
 from cqs.verify import Verification, verify_gradients, verify_rows
 
@@ -124,7 +126,7 @@ def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
         arrays = dict(zip(names, (*inputs_of(paths), input_of(output)), strict=True))
     else:
         arrays, dumped = read_archive(output, names, optional=["lse", "dout", *_GRADIENTS])
-    if any(os.path.samefile(output, path) for path in paths):
+    if any(is_same_file(Path(output), Path(path)) for path in paths):
         raise OptionError.of("OUT", "be another file than the inputs", output, "give what `cqs run` wrote, last")
     if args.lse is not None:
         if "lse" in arrays:

@@ -110,6 +110,8 @@ def reason_of(error: OSError) -> str:
         return f"the disk is full ({error.strerror}); free some space or choose another `out`"
     if error.errno == errno.ESPIPE:  # as in some mounts of object stores
         return "its file system only writes files from start to end; choose an `out` on a local disk, and copy it"
+    if _IS_WINDOWS and isinstance(error, PermissionError):
+        return f"{error.strerror}; if an earlier result still maps it, `del` that array, or choose another `out`"
     return f"{error.strerror or error}; choose another `out`"
 
 

@@ -9,6 +9,7 @@ from cqs.errors import OptionError
 from cqs.sources.files import Stamp
 
 __all__ = [
+    "PLAIN_DRIVERS",
     "dataset_of",
     "file_of",
     "holds_hdf5_lock",
@@ -19,6 +20,7 @@ __all__ = [
     "stamp_of",
 ]
 
+PLAIN_DRIVERS = ("sec2", "windows")  # h5py's defaults, for a single file on a disk
 _MOST_OPEN = 8
 _still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
 _opening = threading.Lock()
@@ -69,7 +71,7 @@ def _has_dataset(x: Any) -> bool:
 
 def stamp_of(array: Any) -> Stamp | None:
     """Return the stamp of an h5py dataset's file. None if it is open for writing, or is not a single file on a disk."""
-    if file_of(array) is None or array.file.mode != "r" or array.file.driver != "sec2":
+    if file_of(array) is None or array.file.mode != "r" or array.file.driver not in PLAIN_DRIVERS:
         return None
     return Stamp.of(array.file.id.get_vfd_handle())
 

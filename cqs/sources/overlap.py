@@ -18,7 +18,7 @@ from cqs.sources.npy import NpyInput
 from cqs.sources.source import Input
 from cqs.sources.zarr_stores import directory_behind, is_zarr
 
-__all__ = ["is_in", "refuse_shared", "shared_error", "zarr_arrays_of"]
+__all__ = ["is_in", "is_same_file", "refuse_shared", "shared_error", "zarr_arrays_of"]
 
 
 def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") -> None:
@@ -69,7 +69,7 @@ def _with_viewed(array: Any, out: Any) -> list[Any]:
     for dataset in found:  # which grows
         for path in _places_of(dataset)[1:]:
             for file, parent in product(files, path.parents):
-                if parent.is_file() and parent.samefile(file.filename):
+                if parent.is_file() and is_same_file(parent, Path(file.filename)):
                     source = file.get(path.relative_to(parent).as_posix())
                     found += [source] if source is not None and source not in found else []
     return found
@@ -126,7 +126,14 @@ def _share_bytes(a: Any, b: Any) -> bool:
 def is_in(place: Path, target: Path) -> bool:
     """Whether a path is the target or inside it. Hard and symbolic links are followed."""
     for path in (place, *place.parents):
-        if path == target or (path.exists() and target.exists() and path.samefile(target)):
+        if path == target or (path.exists() and target.exists() and is_same_file(path, target)):
             return True
     real = Path(os.path.realpath(place))
     return Path(os.path.realpath(target)) in (real, *real.parents)
+
+
+def is_same_file(one: Path, other: Path) -> bool:
+    """Do what `Path.samefile` does, but compare paths if Windows gives a file the number 0, which means unknown."""
+    if one.stat().st_ino and other.stat().st_ino:
+        return one.samefile(other)
+    return Path(os.path.realpath(one)) == Path(os.path.realpath(other))

@@ -15,7 +15,7 @@ from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error
-from cqs.sources.hdf5 import dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
+from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
 from cqs.sources.lazy_arrays import Stores, sources_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
@@ -212,7 +212,7 @@ class _Elsewhere:
     def _opened(self) -> SliceInput:
         if self.is_writable:  # what was written may not be in the file yet
             raise _unreadable(self.name, f"{self.path} is open for writing", ", and give another file as `out`")
-        if self.driver not in ("sec2", "windows"):  # h5py's defaults; for others, the name may mean another file
+        if self.driver not in PLAIN_DRIVERS:  # for others, the name may mean another file
             raise _unreadable(self.name, f"{self.path} is open with the driver {self.driver!r}", ", and no `driver`")
         try:
             current = Stamp.of(self.path)
