@@ -283,7 +283,7 @@ class Or(_Pair):
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the masks reach."""
-        return merged([run for part in self.parts() for run in part.reach(rows, cols)])
+        return merged([*self.left.reach(rows, cols), *self.right.reach(rows, cols)])
 
     def may_reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the union of what the masks may reach."""
