@@ -1,12 +1,32 @@
-"""Two operations of the formulas, with the same bits as NumPy's plain spelling, but faster in long double."""
+"""Arithmetic of the formulas, where long double is slow, and where it is only another name for float64."""
 
 from functools import reduce
+from typing import Any
 
 import numpy as np
 
 from cqs.types import Floats
 
-__all__ = ["matmul", "shifted_exp"]
+__all__ = ["matmul", "shifted_exp", "wider", "with_unseen_errors"]
+
+_COARSE = 2.0**53  # scores from which on numbers are 2 apart; equal ones must have equal weights
+
+
+def wider(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the dtype of the exact formula. On Windows and on Apple's processors, none is wider than float64."""
+    return np.dtype(np.float64 if dtype == np.float32 else np.longdouble)
+
+
+def with_unseen_errors(weights: Floats, scores: Floats, rng: "np.random.Generator | None") -> Floats:
+    """Change weights in place as if their scores were rounded at random, if there is `rng` and no `wider` dtype.
+
+    The exact formula then rounds scores just as the plain one does, which would seem to have no error. Other queries do
+    not reveal it either if a bias or a cap absorbs the difference.
+    """
+    if rng is not None and wider(scores.dtype).itemsize == scores.itemsize:
+        ulps = np.spacing(np.where(abs(scores) < _COARSE, scores, 0))
+        weights *= np.exp(ulps * rng.triangular(-1, 0, 1, scores.shape))  # rounded twice: changed, and shifted
+    return weights
 
 
 def matmul(a: Floats, b: Floats) -> Floats:

@@ -12,7 +12,7 @@ from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespac
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.masks import Mask
-from cqs.oracle.arithmetic import matmul, shifted_exp
+from cqs.oracle.arithmetic import matmul, shifted_exp, wider, with_unseen_errors
 from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats, Integers
@@ -55,6 +55,7 @@ class _Side:
     q: Floats
     for_k: float
     for_scores: float
+    rng: "np.random.Generator | None" = None  # for `with_unseen_errors`
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -98,8 +99,8 @@ class Rows:
         magnitudes : array, `(..., R, E)`
             Weighted means of the magnitudes of the values. They limit the accuracy of the output if values cancel.
         """
-        wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
-        ((both, lse),) = self._formula([_Side(self.q.astype(wide_dtype), 1.0, self.scale)], with_magnitudes=True)
+        side = _Side(self.q.astype(wider(self._dtype)), 1.0, self.scale)
+        ((both, lse),) = self._formula([side], with_magnitudes=True)
         E = self.v.shape[-1]
         out, of_magnitudes = both[..., :E], both[..., E:]
         return out, lse, of_magnitudes
@@ -137,7 +138,7 @@ class Rows:
             towards = rng.choice([-np.inf, np.inf], q.shape).astype(q.dtype)
             near_q = q if i < len(placements) else np.nextafter(q, towards)
             with np.errstate(all="ignore"):
-                sides.append(_Side(near_q * q.dtype.type(for_q), for_k, for_scores))
+                sides.append(_Side(near_q * q.dtype.type(for_q), for_k, for_scores, rng if i else None))
         return self._formula(sides)
 
     @property
@@ -173,7 +174,7 @@ class Rows:
                 v = self.v[..., keys, :].astype(dtype)
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
-                    weights = shifted_exp(scores, shifts[i])
+                    weights = with_unseen_errors(shifted_exp(scores, shifts[i]), scores, sides[i].rng)
                     totals[i] += weights.sum(-1, keepdims=True)
                     weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(dtype)
                     sums[i] += self._weighted(weights, v, keys)
