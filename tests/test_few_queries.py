@@ -49,6 +49,26 @@ def test_few_queries_are_exact(T, S, heads, widths, dtype, mask, change) -> None
     assert_exact(out, q, k, v, lse=lse, mask=MASKS[mask](T, S), **change)
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float16, bfloat16, np.float64])
+def test_the_bits_of_a_query_do_not_depend_on_how_many_share_its_keys(dtype: object) -> None:
+    q, k, v = inputs(6, 1, 1, 211, 48, 32, dtype)
+    out, lse = cqs.attention(q, k, v, scale=3.0, return_lse=True, kernel="numba")
+    assert_exact(out, q, k, v, scale=3.0, lse=lse)
+    for n in range(1, 6):
+        np.testing.assert_array_equal(cqs.attention(q[-n:], k, v, scale=3.0, return_lse=True)[1], lse[-n:])
+
+
+@pytest.mark.parametrize("mask", ["none", "at the end", "pairs"])
+@pytest.mark.parametrize("shape", [(1, 211), (2, 211), (6, 2, 211), (6, 1, 1), None], ids=str)
+def test_each_head_and_row_gets_its_own_bias(shape: tuple[int, ...] | None, mask: str) -> None:
+    q, k, v = inputs(6, 2, 2, 211, 16, 16)
+    numbers = np.random.default_rng(0).standard_normal(shape, np.float32)
+    bias = ALiBi((0.0, 0.5, 0.1, 0.02, 0.0, 0.3), offset=100) if shape is None else numbers
+    options = {"bias": bias, "mask": MASKS[mask](2, 211), "softcap": 3.0}
+    out, lse = cqs.attention(q, k, v, return_lse=True, kernel="numba", **options)
+    assert_exact(out, q, k, v, lse=lse, **options)
+
+
 @pytest.mark.parametrize("special", [np.nan, np.inf])
 @pytest.mark.parametrize("which", [0, 1, 2])
 @pytest.mark.parametrize("n_keys", [5, 37])

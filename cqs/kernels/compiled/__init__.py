@@ -13,7 +13,7 @@ All of this exists twice. Here it computes in float32. `cqs.kernels.compiled_flo
 files, where `number` defines another type, called REAL. So these files import each other by relative names.
 
 Types are those of Numba's signatures; mypy does not check them. Arguments without a description are addresses, sizes,
-and strides in bytes. Slices of arrays would be reference counted, which takes as long as a small tile.
+and strides in bytes.
 """
 
 __all__ = ["DTYPE"]

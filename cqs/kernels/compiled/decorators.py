@@ -22,10 +22,13 @@ def compiled(signature, is_short=False):
 
     Functions with `is_short`, which take a few microseconds, keep the GIL. If they released it, another thread could
     take it, and the caller would wait until that thread releases it again.
+
+    The function cannot allocate arrays, since it is compiled without Numba's runtime. That would count references to
+    each array that is passed on or sliced, by slow atomic instructions.
     """
 
     def decorate(function):
-        dispatcher = njit(nogil=not is_short, error_model="numpy", no_cfunc_wrapper=True)(function)
+        dispatcher = njit(nogil=not is_short, error_model="numpy", no_cfunc_wrapper=True, _nrt=False)(function)
         dispatcher._cache = QuickCache(function)  # where `cache=True` has Numba's own
         dispatcher.compile(signature)
         dispatcher.disable_compile()

@@ -1,8 +1,11 @@
 """Scores of few queries, as in token-by-token generation: a dot product for each query and key.
 
 A tile takes as long for one query as for 16. With few queries, most of the work is reading the keys. Here, a few keys
-are read from first to last number, and used for all queries while they are in the cache.
+are read from first to last number, and used for all queries while they are in the cache. The scores of each query
+form a row, so that vectors are full however few queries there are.
 """
+
+from itertools import product
 
 from llvmlite import ir
 from numba import int64, types, void
@@ -10,15 +13,17 @@ from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.scratch import TILE_KEYS
 
 from .decorators import linked
-from .number import IS_DOUBLE, ITEM, OWN_KIND, as_real
+from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
-from .vectors import LANES, VECTOR, VECTOR_TYPE, interleaved, load_vector, pointer, spread, store
+from .vectors import LANES, VECTOR, interleaved, load_vector, pointer
 
-__all__ = ["are_few", "is_of_few", "score_few"]
+__all__ = ["SCORE_ROW", "are_few", "is_of_few", "score_few"]
 
+SCORE_ROW = TILE_KEYS * ITEM  # bytes between the scores of two queries
+_TOGETHER = tuple(n for n in (4, 2, 1) if n <= LANES)  # queries for which a key is loaded and converted once
 _FEW = 6  # queries; with more, a tile is faster
 _INTEGER = ir.IntType(64)
 
@@ -36,43 +41,59 @@ def is_of_few(panel):
 
 
 def _dots_of(kind):
-    """Return an intrinsic for the dot products of a query with `LANES` rows of dtype `kind`, as a vector.
+    """Return an intrinsic that writes `LANES` dot products: of `n_queries` in `_TOGETHER`, and keys of dtype `kind`.
 
-    Rows and query have `width` numbers, a multiple of `LANES`. If there are fewer rows, the last one is repeated.
-    Memory is prefetched from the address `ahead` on, `pace` bytes for each number of the query.
+    Its operands are those of `_generate_dots` from `keys` on.
     """
 
     @intrinsic
-    def dots(typing, rows, row_bytes, n_rows, query, width, ahead, pace):
-        return VECTOR_TYPE(*[int64] * 7), lambda _, builder, __, args: _generate_dots(builder, kind, *args)
+    def dots(typing, n_queries, operands, scores):
+        def generate(context, builder, _, values):
+            n_queries, operands, scores = values
+            operands, done = cgutils.unpack_tuple(builder, operands), builder.append_basic_block("done")
+            cases = builder.switch(n_queries, done)
+            for n in _TOGETHER:
+                case = builder.append_basic_block(f"dots_{n}")
+                cases.add_case(_INTEGER(n), case)
+                builder.position_at_end(case)
+                _generate_stores(builder, _generate_dots(builder, kind, n, *operands), n, scores)
+                builder.branch(done)
+            builder.position_at_end(done)
+            return context.get_dummy_value()
+
+        return types.void(int64, types.UniTuple(int64, 7), int64), generate
 
     return dots
 
 
-def _generate_dots(builder, kind, rows, row_bytes, n_rows, query, width, ahead, pace):
-    last, item_bytes = builder.sub(n_rows, _INTEGER(1)), ITEM if kind == OWN_KIND else 2
-    numbers = [_INTEGER(n) for n in range(LANES)]
-    row_numbers = [builder.select(builder.icmp_signed("<", n, last), n, last) for n in numbers]
-    starts = [builder.add(rows, builder.mul(n, row_bytes)) for n in row_numbers]
+def _generate_dots(builder, kind, n_queries, keys, key_bytes, n_keys, queries, width, ahead, pace):
+    """Return a vector of dot products, query by query. Their bits do not depend on `n_queries`.
+
+    If there are too few keys, the last one is repeated. Memory is prefetched from the address `ahead` on, `pace` bytes
+    for each of the `width` numbers.
+    """
+    last, item_bytes = builder.sub(n_keys, _INTEGER(1)), ITEM if kind == OWN_KIND else 2
+    numbers = [_INTEGER(n) for n in range(LANES // n_queries)]
+    key_numbers = [builder.select(builder.icmp_signed("<", n, last), n, last) for n in numbers]
+    key_starts = [builder.add(keys, builder.mul(n, key_bytes)) for n in key_numbers]
+    query_starts = [builder.add(queries, builder.mul(width, _INTEGER(n * ITEM))) for n in range(n_queries)]
     of_vectors = ir.FunctionType(VECTOR, [VECTOR] * 3)
     multiply_add = cgutils.get_or_insert_function(builder.module, of_vectors, f"llvm.fmuladd.v{LANES}f{8 * ITEM}")
     before, loop, after = builder.block, *(builder.append_basic_block(name) for name in ("width", "reduce"))
     builder.branch(loop)
 
     builder.position_at_end(loop)
-    d, sums = builder.phi(_INTEGER), [builder.phi(VECTOR) for _ in starts]
+    d, sums = builder.phi(_INTEGER), [builder.phi(VECTOR) for _ in range(LANES)]
 
-    def vector(start, item_bytes, kind):
-        return load_vector(builder, builder.add(start, builder.mul(d, _INTEGER(item_bytes))), kind)
+    def vectors(starts, item_bytes, kind):
+        return [load_vector(builder, builder.add(x, builder.mul(d, _INTEGER(item_bytes))), kind) for x in starts]
 
-    of_query, of_rows = vector(query, ITEM, OWN_KIND), (vector(start, item_bytes, kind) for start in starts)
-    grown = [builder.call(multiply_add, [of_row, of_query, x]) for of_row, x in zip(of_rows, sums, strict=True)]
-    generate_prefetch(builder, builder.add(ahead, builder.mul(d, pace)), LANES * LANES * item_bytes)
+    pairs = product(vectors(query_starts, ITEM, OWN_KIND), vectors(key_starts, item_bytes, kind))
+    grown = [builder.call(multiply_add, [*pair, x]) for pair, x in zip(pairs, sums, strict=True)]
+    generate_prefetch(builder, builder.add(ahead, builder.mul(d, pace)), len(numbers) * LANES * item_bytes)
     next_d = builder.add(d, _INTEGER(LANES))
-    d.add_incoming(_INTEGER(0), before)
-    d.add_incoming(next_d, loop)
-    for phi, later in zip(sums, grown, strict=True):
-        phi.add_incoming(ir.Constant(VECTOR, None), before)
+    for phi, later in [(d, next_d), *zip(sums, grown, strict=True)]:
+        phi.add_incoming(ir.Constant(phi.type, None), before)  # zeros
         phi.add_incoming(later, loop)
     builder.cbranch(builder.icmp_signed("<", next_d, width), loop, after)
 
@@ -83,28 +104,21 @@ def _generate_dots(builder, kind, rows, row_bytes, n_rows, query, width, ahead, 
     return grown[0]
 
 
+def _generate_stores(builder, vector, n_queries, scores):
+    """Generate the code that writes equal parts of a vector to the rows of some queries."""
+    n = LANES // n_queries
+    for r in range(n_queries):
+        lanes = ir.Constant(ir.VectorType(ir.IntType(32), n), list(range(r * n, (r + 1) * n)))
+        part = builder.shuffle_vector(vector, vector, lanes)
+        builder.store(part, pointer(builder, builder.add(scores, _INTEGER(r * SCORE_ROW)), part.type), align=1)
+
+
 _dots, _dots_of_float16, _dots_of_bfloat16 = (_dots_of(kind) for kind in (OWN_KIND, FLOAT16, BFLOAT16))
 
 
-@intrinsic
-def _store_below(typing, vector, address, row_bytes, n):
-    """Write the first n numbers of a vector below each other, `row_bytes` apart."""
-
-    def generate(context, builder, _, args):
-        vector, address, row_bytes, n = args
-        for i in range(LANES):
-            with builder.if_then(builder.icmp_signed("<", _INTEGER(i), n), likely=True):
-                number = builder.extract_element(vector, ir.IntType(32)(i))
-                place = builder.add(address, builder.mul(row_bytes, _INTEGER(i)))
-                builder.store(number, pointer(builder, place, number.type), align=1)
-        return context.get_dummy_value()
-
-    return types.void(VECTOR_TYPE, int64, int64, int64), generate
-
-
 @linked(void(*[int64] * 8, types.UniTuple(int64, 2)))
-def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
-    """Write a tile of scores, `(n_keys, 64)`. Only vectors with queries are written, with 0 after the last one.
+def score_few(k, k_row, kind, n_keys, queries, n_queries, width, scores, ahead):
+    """Write the products of some queries with the keys of a tile.
 
     Parameters
     ----------
@@ -114,26 +128,27 @@ def score_few(k, k_row, kind, n_keys, queries, n_queries, width, tile, ahead):
         Dtype of the keys.
     n_keys, n_queries, width : int
         Sizes. The width is a multiple of `LANES`.
-    tile : address
-        Output array.
+    scores : address of an array `(n_queries, TILE_KEYS)`
+        Output array. The rest of the last vector of each row may be overwritten.
     ahead : (int, int)
         Address and number of the bytes to prefetch meanwhile.
     """
-    row, zero = PANEL * ITEM, spread(as_real(0))
     address, n_bytes = ahead
     pace = -(-n_bytes // (-(-n_keys // LANES) * n_queries * width))
-    for i in range(0, n_keys, LANES):
-        n, place = min(LANES, n_keys - i), tile + i * row
-        for j in range(n):
-            for lane in range(0, n_queries, LANES):
-                store(zero, place + j * row + lane * ITEM)
-        for r in range(n_queries):
-            keys, query = k + i * k_row, queries + r * width * ITEM
-            if IS_DOUBLE or kind == OWN_KIND:
-                scores = _dots(keys, k_row, n, query, width, address, pace)
-            elif kind == FLOAT16:
-                scores = _dots_of_float16(keys, k_row, n, query, width, address, pace)
-            else:
-                scores = _dots_of_bfloat16(keys, k_row, n, query, width, address, pace)
-            _store_below(scores, place + r * ITEM, row, n)
-            address += pace * width
+    for first in range(0, n_keys, LANES):
+        r, n, step = 0, _TOGETHER[0], LANES // _TOGETHER[0]
+        while r < n_queries:
+            while n > n_queries - r:
+                n, step = n // 2, step * 2
+            i = first
+            while i < min(first + LANES, n_keys):  # a `range` would divide by the step
+                operands = k + i * k_row, k_row, n_keys - i, queries + r * width * ITEM, width, address, pace
+                place = scores + r * SCORE_ROW + i * ITEM
+                if IS_DOUBLE or kind == OWN_KIND:
+                    _dots(n, operands, place)
+                elif kind == FLOAT16:
+                    _dots_of_float16(n, operands, place)
+                else:
+                    _dots_of_bfloat16(n, operands, place)
+                i, address = i + step, address + pace * width
+            r += n

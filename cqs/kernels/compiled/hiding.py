@@ -22,6 +22,7 @@ __all__ = [
     "clear_hidden",
     "hidden_where",
     "hide",
+    "hides_any",
     "is_any_hidden",
     "seen_by_lanes",
     "seen_part",
@@ -191,6 +192,13 @@ def seen_part(seen, first, end):
     """Trim a range of keys to those that a lane may see, given `seen_by_lanes`. Return the first, and their number."""
     first = max(first, seen[0])
     return first, min(end, seen[3]) - first
+
+
+@register_jitable
+def hides_any(here, n, keys, seen):
+    """Return whether `hide` may change a score."""
+    is_cut = keys.kind == FLAGGED or seen[1] > here or seen[2] < here + n
+    return is_cut or (keys.hidden_at != 0 and is_any_hidden(keys.hidden_at + here, n))
 
 
 @linked(void(int64, int64, int64, _KEYS_TYPE, _EXTENT_TYPE, int64, int64, int64, int64))

@@ -50,7 +50,8 @@ def _room_sizes(n_lanes, n_keys, width, value_width):
     `n_lanes` queries are computed together, with up to `n_keys` keys at a time. The buffers hold panels of queries,
     one panel's queries row by row, a tile of scores, keys, values, sums and totals of recent keys, those of earlier
     keys, maxima, temporary values of a panel's lanes and of `change_scores`, and for AMX pieces of keys, pieces of
-    values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split yet.
+    values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split yet. The
+    scores of few queries are in `rows`.
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, in_steps(width) * STEP, in_steps(value_width) * STEP
     n_steps, in_tile = in_steps(n_keys), min(n_keys, TILE_KEYS)
@@ -160,7 +161,8 @@ def _block(n_lanes, n_rows, depth, value_width, tokens, pieces, room):
 def _fill_panel(panel, queries, batch, head, first_row, factor, rows):
     """Write the queries of a panel and reset its sums. Return whether some numbers are too small for AMX."""
     lanes = batch, head, first_row, panel.n_rows, panel.lane, panel.n_lanes, factor
-    fill(panel.sums, (panel.width + 1) * PANEL, _ZERO)
+    fill(panel.sums, panel.width * (PANEL if panel.pieces > 0 else panel.n_lanes), _ZERO)
+    fill(panel.sums + panel.width * ROW, PANEL, _ZERO)
     fill(panel.tops, PANEL, _NOTHING)
     if HAS_AMX_TILES and panel.pieces > 0:  # a constant: without AMX, this branch is not compiled
         steps, beside = in_steps(panel.depth), rows + PANEL * in_steps(panel.depth) * STEP * ITEM
@@ -338,10 +340,6 @@ def attend(
         Number of pieces that each number is split into for AMX, which is used where it is faster; 0 if AMX is not
         available. If the result of an item is invalid, for example because numbers are too small for AMX, it is
         computed again with vectors, unless its runs span several calls.
-
-    Notes
-    -----
-    Buffers are passed by address, since slices of arrays would be reference counted for each tile.
     """
     room = _room(room_array, most_lanes, most_keys, queries[0, 5], out.shape[2])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0

@@ -1,13 +1,15 @@
 """Merging partial results of the compiled kernel. This is compiled, too, since small tasks have many of them."""
 
-import numpy as np
+from llvmlite import ir
 from numba import int64, types, void
+from numba.core import cgutils
+from numba.extending import intrinsic
 
 from .decorators import compiled, linked, of_vectors
 from .functions import exp, log1p
 from .number import ITEM, LIMITS, REAL, as_real
 from .reading import read, write
-from .vectors import LANES, VECTOR_BYTES, load, spread, store, where_less
+from .vectors import LANES, VECTOR, VECTOR_BYTES, load, spread, store, where_less
 
 __all__ = ["merge_few_rows", "merge_rows"]
 
@@ -68,6 +70,17 @@ def _add_row(total, part, n_vectors, weight_total, weight_part):
         store(load(total + place) * of_total + load(part + place) * of_part, total + place)
 
 
+@intrinsic
+def _zeros(typing):
+    """Return the address of `_N_VECTORS` vectors of zeros, on the stack of the caller."""
+
+    def generate(_, builder, __, ___):
+        zeros = cgutils.alloca_once_value(builder, ir.Constant(ir.ArrayType(VECTOR, _N_VECTORS), None))
+        return builder.ptrtoint(zeros, ir.IntType(64))
+
+    return int64(), generate
+
+
 _READ_ONLY = tuple(types.Array(REAL, ndim, "A", readonly=True) for ndim in (3, 2, 2))
 _SIGNATURE = void(REAL[:, :, :], REAL[:, :], REAL[:, :], *_READ_ONLY)
 
@@ -84,9 +97,7 @@ def merge_rows(out, lse, rest, part_out, part_lse, part_rest):
         Log-sum-exps and their rounding errors, contiguous for each head.
     """
     n_heads, n_rows, width = out.shape
-    lanes = np.empty((_N_VECTORS, LANES), as_real)
-    room, whole = lanes.ctypes.data, width // LANES
-    lanes[...] = _ZERO
+    room, whole = _zeros(), width // LANES
     for h in range(n_heads):
         to_row, from_row = (
             out.ctypes.data + h * out.strides[0], part_out.ctypes.data + h * part_out.strides[0],
@@ -104,8 +115,8 @@ def merge_rows(out, lse, rest, part_out, part_lse, part_rest):
             _copy(room, sums + offset, n)
             _copy(room + VECTOR_BYTES, rests + offset, n)
             for i in range(n):
-                row = first + i
-                weight_total, weight_part = lanes[4, i], lanes[5, i]
+                row, weights = first + i, room + 4 * VECTOR_BYTES + i * ITEM
+                weight_total, weight_part = read(weights, _ZERO), read(weights + VECTOR_BYTES, _ZERO)
                 to, source = to_row + row * out.strides[1], from_row + row * part_out.strides[1]
                 _add_row(to, source, whole, weight_total, weight_part)
                 for e in range(whole * LANES, width):

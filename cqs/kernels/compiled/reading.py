@@ -143,6 +143,16 @@ def copy_rows(rows, row_bytes, n_rows, width, target, target_row):
             store(load(rows + i * row_bytes + e), target + i * target_row + e)
 
 
+@linked(void(*[int64] * 7))
+def _widen_rows(rows, row_bytes, kind, n_rows, width, target, target_row):
+    """Do what `copy_rows` does, for numbers of 16 bits."""
+    for _ in range(n_rows):
+        for d in range(0, width, LANES):
+            place = rows + d * _HALF
+            store(load_float16(place) if kind == FLOAT16 else load_bfloat16(place), target + d * ITEM)
+        rows, target = rows + row_bytes, target + target_row
+
+
 class Rows(NamedTuple):
     """Some keys or values of a head, as the caller has stored them."""
 
@@ -188,6 +198,8 @@ def readable(rows, room, room_width, access):
     room_row = (pitch(room_width) if access == COPIED else room_width) * ITEM
     if is_own and width % LANES == 0:
         copy_rows(address, row_bytes, n_rows, width, room, room_row)
+    elif is_half and width % LANES == 0:
+        _widen_rows(address, row_bytes, kind, n_rows, width, room, room_row)
     else:
         for i in range(n_rows):
             copy_row(address + i * row_bytes, item_bytes, kind, width, _ONE, room + i * room_row, room_width)
@@ -198,7 +210,7 @@ def readable(rows, room, room_width, access):
 def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows):
     """Copy the queries of some lanes to consecutive rows, times a factor. Lanes are numbered head by head, row by row.
 
-    Rows are padded to whole vectors with zeros. Rows of zeros are added up to a multiple of `LANES`.
+    Rows are padded to whole vectors with zeros.
     """
     address, head_bytes, row_bytes = queries[batch, 0], queries[batch, 1], queries[batch, 2]
     item_bytes, kind, width = queries[batch, 3], queries[batch, 4], queries[batch, 5]
@@ -213,8 +225,6 @@ def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
         else:
             copy_row(row, item_bytes, kind, width, factor, target, padded(width))
         r, i = (r, i + 1) if i + 1 < n_rows else (r + 1, 0)
-    for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
-        store(spread(_ZERO), target)
 
 
 @linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64, int64))
@@ -223,6 +233,8 @@ def pack_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
     copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows)
     width = queries[batch, 5]
     stride = padded(width) * ITEM
+    for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
+        store(spread(_ZERO), target)
     for j in range(0, n_lanes, LANES):
         for d in range(0, width, LANES):
             transpose(rows + j * stride + d * ITEM, stride, panel + d * ROW + j * ITEM, ROW)

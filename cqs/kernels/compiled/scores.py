@@ -13,7 +13,7 @@ from .number import ITEM, REAL, as_real
 from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, load, spread, store, transpose, where_less
 
-__all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_scores"]
+__all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_row", "change_scores"]
 
 _ZERO, _ONE = as_real(0), as_real(1)
 _KEYS_BYTES = TILE_KEYS * ITEM
@@ -130,3 +130,25 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
     first, stop = change.first_hash, change.end_hash
     if first < stop:
         hide_at_random(change.state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room)
+
+
+@linked(void(CHANGE_TYPE, *[int64] * 6))
+def change_row(change, row, n_keys, key_token, token, head, room):
+    """Do what `change_scores` does, except for dropping, to the products of one query, which are side by side.
+
+    `token` is the number of the query, and `head` is counted from the first head of the block.
+    """
+    _scale(row, 1, -(-n_keys // LANES), change.factor, change.cap)
+    slope = read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope
+    if change.bias != 0:
+        place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
+        copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, room, padded(n_keys))
+        times = spread(_ONE)
+    elif slope != _ZERO:
+        for i in range(padded(n_keys)):
+            write(as_real(abs(token + change.offset - key_token - i)), room + i * ITEM)
+        times = spread(-slope)
+    else:
+        return
+    for place in range(0, n_keys * ITEM, VECTOR_BYTES):
+        store(load(row + place) + times * load(room + place), row + place)

@@ -1,19 +1,22 @@
 """Attention of a block of queries to some keys: tiles of scores become weights, and are multiplied by values."""
 
+import numpy as np
 from numba import boolean, int64, void
 from numba.extending import register_jitable
 
 from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
-from .dots import are_few, is_of_few, score_few
+from .dots import SCORE_ROW, are_few, is_of_few, score_few
 from .functions import LIFT, lifted_exp2
+from .hashing import hide_at_random
 from .hiding import (
     Keys,
     are_hidden,
     clear_hidden,
     hidden_where,
     hide,
+    hides_any,
     is_any_hidden,
     seen_by_lanes,
     seen_part,
@@ -23,14 +26,26 @@ from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
 from .prefetching import span_of
 from .products import multiply_ahead
-from .reading import COPIED, HALVES_IN_PLACE, IN_PLACE, ROW, is_contiguous, locate, read, readable
+from .reading import (
+    COPIED,
+    HALVES_IN_PLACE,
+    IN_PLACE,
+    ROW,
+    TOKEN_BYTES,
+    is_contiguous,
+    locate,
+    padded,
+    read,
+    readable,
+    write,
+)
 from .rounding import round_small_to_zero
-from .scores import change_scores
-from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
+from .scores import change_row, change_scores
+from .vectors import LANES, VECTOR_BYTES, any_less, largest_of, load, spread, store, sum_of, transpose, where_less
 
 __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
-_ZERO = as_real(0)
+_ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
 _MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of the rows saves more time than it takes
@@ -108,6 +123,56 @@ def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
     return grew
 
 
+@linked(int64(int64, int64, int64, REAL, int64, int64, int64))
+def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
+    """Do what `weigh` does, for the rows of `score_few`."""
+    grew, times = 0, spread(factor)
+    for n in range(-(-n_lanes // LANES)):
+        offset = n * VECTOR_BYTES
+        store(spread(_NOTHING), factors + offset)  # until they are known, it has the maxima, as a tile of one key
+        for j in range(n * LANES, min((n + 1) * LANES, n_lanes)):
+            row, largest = scores + j * SCORE_ROW, spread(_NOTHING)
+            for i in range(n_keys, padded(n_keys)):
+                write(_NOTHING, row + i * ITEM)
+            for place in range(row, row + n_keys * ITEM, VECTOR_BYTES):
+                largest = where_less(largest, load(place), load(place), largest)
+            write(largest_of(largest), factors + j * ITEM)
+        if raise_tops(factors + offset, 1, times, tops + offset, totals + offset, factors + offset):
+            grew |= 1 << n
+    for j in range(n_lanes):
+        row, shift, part = scores + j * SCORE_ROW, compared(spread(read(tops + j * ITEM, _ZERO))), spread(_ZERO)
+        for place in range(row, row + n_keys * ITEM, VECTOR_BYTES):
+            weight = lifted_exp2((load(place) - shift) * times)
+            store(weight, place)
+            part = part + weight
+        write(read(totals + j * ITEM, _ZERO) + sum_of(part), totals + j * ITEM)
+    return grew
+
+
+@linked(void(*[int64] * 6))
+def _transpose_all(source, source_row, n_rows, n_columns, target, target_row):
+    """Transpose a matrix, in whole squares of `LANES` rows."""
+    for i in range(0, n_rows, LANES):
+        for j in range(0, n_columns, LANES):
+            transpose(source + i * source_row + j * ITEM, source_row, target + j * target_row + i * ITEM, target_row)
+
+
+@inlined
+def _change_and_hide_rows(panel, keys, key, n, seen, change, room):
+    """Apply changes and the mask to the rows of `score_few`. For a mask, which few tiles need, they become a tile."""
+    key_token, n_rows, n_lanes, tile = keys.token + key, panel.n_rows, panel.n_lanes, room.tile
+    for j in range(n_lanes if change.is_made else 0):
+        token = read(panel.tokens + j % n_rows * TOKEN_BYTES, np.int64(0))
+        change_row(change, room.rows + j * SCORE_ROW, n, key_token, token, j // n_rows, room.noted)
+    first, stop = change.first_hash, change.end_hash
+    if first < stop or hides_any(key, n, keys, seen):
+        _transpose_all(room.rows, SCORE_ROW, n_lanes, n, tile, ROW)
+        if first < stop:
+            hide_at_random(change.state, first, stop, tile, n, key_token, panel.tokens, n_rows, 0, n_lanes, room.noted)
+        hide(tile, key, n, keys, seen, n_rows, 0, n_lanes, room.between)
+        _transpose_all(tile, ROW, n, n_lanes, room.rows, SCORE_ROW)
+
+
 @compiled(void(int64, int64, REAL))
 def fill(address, n, number):
     """Write a number n times; n is a multiple of `LANES`."""
@@ -137,7 +202,7 @@ def _rescale_sums(sums, panel, factors, grew):
             for place in range(sums + n * VECTOR_BYTES, sums + width * ROW, ROW):
                 store(load(place) * lower * times, place)
             continue
-        for j in range(n * LANES, (n + 1) * LANES):
+        for j in range(n * LANES, min((n + 1) * LANES, panel.n_lanes)):
             factor, row = spread(read(factors + j * ITEM, _ZERO)), sums + j * width * ITEM
             for e in range(0, width, LANES):
                 store(load(row + e * ITEM) * lower * factor, row + e * ITEM)
@@ -165,23 +230,25 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     if n <= 0:
         return
     k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
-    tile, n_vectors = room.tile, -(-panel.n_lanes // LANES)
-    factors, totals = room.between + 2 * ROW, panel.sums + panel.width * ROW
+    lane, n_lanes, factors, totals = panel.lane, panel.n_lanes, room.between + 2 * ROW, panel.sums + panel.width * ROW
     if is_of_few(panel):
-        score_few(k, keys.k_row, keys.k_type, n, panel.queries, panel.n_lanes, panel.depth, tile, k_ahead)
+        tile, of_lane, of_key = room.rows, SCORE_ROW, ITEM
+        score_few(k, keys.k_row, keys.k_type, n, panel.queries, n_lanes, panel.depth, tile, k_ahead)
+        _change_and_hide_rows(panel, keys, key, n, seen, change, room)
+        grew = _weigh_rows(tile, n, n_lanes, factor, panel.tops, totals, factors)
     else:
+        tile, of_lane, of_key, n_vectors = room.tile, ITEM, ROW, -(-n_lanes // LANES)
         multiply_ahead(
             k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False, OWN_KIND, k_ahead
         )
-    if change.is_made:
-        token, lane, n_lanes = keys.token + key, panel.lane, panel.n_lanes
-        change_scores(change, tile, n, token, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
-    hide(tile, key, n, keys, seen, panel.n_rows, panel.lane, panel.n_lanes, room.between)
-    grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
+        if change.is_made:
+            change_scores(change, tile, n, keys.token + key, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
+        hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
+        grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
     if grew != 0:
         rescale(panel, factors, grew, is_kept)
     v_row, row, n_wide = keys.v_row, panel.width * ITEM, panel.width // LANES
-    multiply_ahead(tile, ITEM, ROW, v, v_row, panel.sums, row, panel.n_lanes, n_wide, n, True, keys.v_type, v_ahead)
+    multiply_ahead(tile, of_lane, of_key, v, v_row, panel.sums, row, n_lanes, n_wide, n, True, keys.v_type, v_ahead)
 
 
 @register_jitable

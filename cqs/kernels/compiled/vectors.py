@@ -31,6 +31,7 @@ __all__ = [
     "all_less",
     "any_less",
     "interleaved",
+    "largest_of",
     "load",
     "load_bfloat16",
     "load_float16",
@@ -39,6 +40,7 @@ __all__ = [
     "spread",
     "spread_value",
     "store",
+    "sum_of",
     "transpose",
     "where_less",
 ]
@@ -136,6 +138,26 @@ def interleaved(builder, a, b):
     """Return the first halves of two vectors interleaved, and their second halves interleaved."""
     halves = [[n // 2 + (n % 2) * LANES + half * LANES // 2 for n in range(LANES)] for half in range(2)]
     return [builder.shuffle_vector(a, b, ir.Constant(_INTEGERS_32, places)) for places in halves]
+
+
+def _reduced(combine):
+    """Return an intrinsic that combines the numbers of a vector in pairs, until one is left."""
+
+    @intrinsic
+    def reduce(typing, vector):
+        def generate(_, builder, __, args):
+            (vector,) = args
+            for _ in range(LANES.bit_length() - 1):
+                vector = combine(builder, *interleaved(builder, vector, vector))
+            return builder.extract_element(vector, ir.IntType(32)(0))
+
+        return REAL(VECTOR_TYPE), generate
+
+    return reduce
+
+
+sum_of = _reduced(ir.IRBuilder.fadd)
+largest_of = _reduced(lambda builder, a, b: builder.select(builder.fcmp_ordered("<", a, b), b, a))  # without NaN
 
 
 @intrinsic
