@@ -65,6 +65,7 @@ LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
 _MANY_HEADS = 4  # key heads
+_MANY_EDGES = 1 << 14  # of all blocks of rows; from there on, most of the time for small tables is spent in Python
 _TABLE_COPIES = 4  # copies of a table about rows, while it is made and passed on
 _HEAD_BYTES, _PLACE_BYTES, _ITEM_BYTES = 100, 100, 128  # bytes per entry of the compiled kernel's tables
 _TOKEN_BYTES = 16  # token number of a row, if scores are changed; two copies exist while the table is made
@@ -142,7 +143,8 @@ def _is_evaluated_for_all(call: CallShape) -> bool:
 
 
 def _table_bytes(call: CallShape, block_bytes: int) -> int:
-    return min(block_bytes, BLOCK_BYTES) // (2 if _is_evaluated_for_all(call) else 8)
+    has_many_edges = call.n_edges * call.n_small_blocks >= _MANY_EDGES and block_bytes >= BLOCK_BYTES
+    return min(block_bytes, BLOCK_BYTES) // (2 if has_many_edges or _is_evaluated_for_all(call) else 8)
 
 
 def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:

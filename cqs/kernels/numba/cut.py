@@ -66,8 +66,9 @@ class CallCut:
     @lazy_property
     def block(self) -> NumbaBlock:
         """Sizes of the blocks."""
-        is_evaluated = not self.variation.tabled.mask.has_edges
-        return numba_block(replace(self.shape, is_evaluated=is_evaluated), self.block_bytes)
+        mask = self.variation.tabled.mask
+        shape = replace(self.shape, is_evaluated=not mask.has_edges, query_step=mask.query_step, n_edges=mask.n_edges)
+        return numba_block(shape, self.block_bytes)
 
     @property
     def is_split(self) -> bool:
