@@ -10,7 +10,7 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
-from .functions import exp, lifted_exp2, tanh
+from .functions import lifted_exp2, tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, REAL, ROUNDED, as_real
 from .products import multiply
@@ -21,7 +21,7 @@ from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_l
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
-_ZERO, _ONE, _FOUR = as_real(0), as_real(1), as_real(4)
+_ZERO, _ONE = as_real(0), as_real(1)
 _LOG2_E = as_real(1.4426950408889634)
 _MOST, _NAN = as_real(60), as_real(np.nan)  # exponents above this are impossible, and become NaN
 _ROUNDED, _INFINITY = as_real(ROUNDED), as_real(np.inf)
@@ -50,19 +50,14 @@ PANEL_TYPE = types.NamedUniTuple(int64, 13, BackwardPanel)
 
 @compiled(void(int64, int64, int64, int64, REAL, REAL))
 def _cap(tile, slopes, n_keys, n_vectors, factor, cap):
-    """Turn a tile of products into capped scores, and write the derivative of the cap to `slopes`.
-
-    The derivative, 1 - tanh(x)^2, would lose all digits for large x. So it is computed from e^(-2|x|).
-    """
-    zero, one, times, most, inverse = spread(_ZERO), spread(_ONE), spread(factor), spread(cap), spread(_ONE / cap)
+    """Turn a tile of products into capped scores, and write the derivative of the cap to `slopes`."""
+    times, most, inverse = spread(factor), spread(cap), spread(_ONE / cap)
     for i in range(n_keys):
         for n in range(n_vectors):
             place = i * ROW + n * VECTOR_BYTES
-            x = load(tile + place) * times * inverse
-            size = where_less(x, zero, zero - x, x)
-            power = exp(zero - (size + size))
-            store(tanh(x) * most, tile + place)
-            store(spread(_FOUR) * power / ((one + power) * (one + power)), slopes + place)
+            capped, slope = tanh_and_slope(load(tile + place) * times * inverse)
+            store(capped * most, tile + place)
+            store(slope, slopes + place)
 
 
 @compiled(void(int64, int64, int64, REAL, int64))

@@ -6,9 +6,9 @@ from numba.extending import intrinsic
 
 from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
-from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, spread, where_less
+from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
 
-__all__ = ["LIFT", "exp", "lifted_exp2", "log1p", "tanh"]
+__all__ = ["LIFT", "exp", "lifted_exp2", "log1p", "tanh", "tanh_and_slope"]
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
@@ -151,11 +151,21 @@ _tanh = _polynomial(
 
 
 @of_vectors
+def tanh_and_slope(x):
+    """Return `tanh` and its derivative. 1 - tanh(x)^2 would lose all digits for large x, where e^(-2|x|) is used."""
+    zero, one, limit = spread(as_real(0)), spread(as_real(1)), spread(_SMALL)
+    size, square = where_less(x, zero, zero - x, x), x * x
+    small = x + x * (square * _tanh(square))
+    slope = (one - small) * (one + small)
+    if all_less(size, limit):  # as for most scores under a soft cap
+        return small, slope
+    power = exp(zero - (size + size))
+    large, of_large = (one - power) / (one + power), spread(as_real(4)) * power / ((one + power) * (one + power))
+    large = where_less(x, zero, zero - large, large)
+    return where_less(size, limit, small, large), where_less(size, limit, slope, of_large)
+
+
+@of_vectors
 def tanh(x):
     """Return the hyperbolic tangent of x, with an error of at most 2 ulp; NaN for NaN."""
-    zero, one = spread(as_real(0)), spread(as_real(1))
-    size, square = where_less(x, zero, zero - x, x), x * x
-    power = exp(zero - (size + size))
-    large = (one - power) / (one + power)
-    small = x + x * (square * _tanh(square))
-    return where_less(size, spread(_SMALL), small, where_less(x, zero, zero - large, large))
+    return tanh_and_slope(x)[0]

@@ -13,7 +13,19 @@ from cqs.schedule.scratch import PANEL
 from .decorators import compiled, linked
 from .number import ITEM, as_real
 from .reading import ROW, read, write
-from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store, where_less
+from .vectors import (
+    LANES,
+    VECTOR,
+    VECTOR_BYTES,
+    VECTOR_TYPE,
+    larger,
+    largest_of,
+    load,
+    pointer,
+    spread,
+    store,
+    where_less,
+)
 
 __all__ = [
     "Flags",
@@ -112,25 +124,44 @@ def _hide_keys(scores, n_keys, flags, n_vectors):
                 store(spread(_NOTHING), scores + i * ROW + n * VECTOR_BYTES)
 
 
+@intrinsic
+def _load_bounds(typing, address):
+    """Return `LANES` consecutive bounds as a vector."""
+
+    def generate(_, builder, __, args):
+        bounds = builder.load(pointer(builder, args[0], ir.VectorType(ir.IntType(8 * _BOUND), LANES)), align=1)
+        return builder.sitofp(bounds, VECTOR)
+
+    return VECTOR_TYPE(int64), generate
+
+
+@register_jitable
+def _spread_bound(bounds, n_rows, row, n_lanes, target):
+    """Write one bound of each lane, beginning with that of a row. Return the minimum and the maximum."""
+    j, zero, negated, most = 0, spread(_ZERO), spread(_NOTHING), spread(_ZERO)
+    store(zero, target + (n_lanes - 1) // LANES * VECTOR_BYTES)  # old bounds could make a whole vector be rescaled
+    while j < n_lanes:
+        if row + LANES <= n_rows and j + LANES <= n_lanes:
+            n, numbers = LANES, _load_bounds(bounds + row * _BOUND)
+            store(numbers, target + j * ITEM)
+        else:
+            number = as_real(read(bounds + row * _BOUND, np.int32(0)))
+            n, numbers = 1, spread(number)
+            write(number, target + j * ITEM)
+        negated, most = larger(negated, zero - numbers), larger(most, numbers)
+        row, j = row + n if row + n < n_rows else 0, j + n
+    return np.int64(-largest_of(negated)), np.int64(largest_of(most))
+
+
 @linked(_EXTENT_TYPE(int64, int64, int64, int64, int64))
 def _spread_bounds(bounds, n_rows, lane, n_lanes, between):
     """Write the first key and the end of the keys that each lane sees, given those of each row.
 
     Return the minimum and maximum of the first keys, and then of the ends.
     """
-    least_first, least_end, most_first, most_end = np.int64(2**31), np.int64(2**31), np.int64(0), np.int64(0)
     row = lane % n_rows
-    for j in range(n_lanes):
-        place = bounds + row * _BOUND
-        first, end = np.int64(read(place, np.int32(0))), np.int64(read(place + n_rows * _BOUND, np.int32(0)))
-        write(as_real(first), between + j * ITEM)
-        write(as_real(end), between + ROW + j * ITEM)
-        least_first, most_first = min(least_first, first), max(most_first, first)
-        least_end, most_end = min(least_end, end), max(most_end, end)
-        row = row + 1 if row + 1 < n_rows else 0
-    for j in range(n_lanes, -(-n_lanes // LANES) * LANES):  # old bounds there could make a whole vector be rescaled
-        write(_ZERO, between + j * ITEM)
-        write(_ZERO, between + ROW + j * ITEM)
+    least_first, most_first = _spread_bound(bounds, n_rows, row, n_lanes, between)
+    least_end, most_end = _spread_bound(bounds + n_rows * _BOUND, n_rows, row, n_lanes, between + ROW)
     return least_first, most_first, least_end, most_end
 
 

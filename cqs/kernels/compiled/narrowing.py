@@ -57,10 +57,12 @@ def round_rows(sources, targets, n_heads, n_rows):
     Both arrays are given by their places, `(batch, 6)`; see `cqs.kernels.numba.tables.places`.
     """
     kind, width = targets[0, 4], targets[0, 5]
-    whole = width // LANES * LANES
     for entry, head, row in np.ndindex((len(sources), n_heads, n_rows)):
         source, target = _row_at(sources[entry], head, row), _row_at(targets[entry], head, row)
-        for e in range(0, whole, LANES):
+        if width < LANES:
+            for e in range(width):
+                _round_number(source + e * _SINGLE, target + e * _HALF, kind)
+            continue
+        for first in range(0, width, LANES):
+            e = min(first, width - LANES)  # the last vector may overlap the one before
             _round_vector(source + e * _SINGLE, target + e * _HALF, kind)
-        for e in range(whole, width):
-            _round_number(source + e * _SINGLE, target + e * _HALF, kind)

@@ -6,14 +6,15 @@ it is asked in order and at an even pace: bursts between products, or columns of
 """
 
 from llvmlite import ir
+from numba import int64, void
 from numba.core import cgutils
-from numba.extending import register_jitable
+from numba.extending import intrinsic, register_jitable
 
 from cqs.schedule.scratch import LINE_BYTES
 
 from .reading import is_contiguous
 
-__all__ = ["generate_prefetch", "span_of"]
+__all__ = ["generate_prefetch", "prefetch", "span_of"]
 
 
 @register_jitable
@@ -31,3 +32,14 @@ def generate_prefetch(builder, address, n_bytes):
     for offset in range(0, n_bytes, LINE_BYTES):
         line = builder.inttoptr(builder.add(address, address.type(offset)), byte)
         builder.call(prefetch, [line, for_reading, to_level_2, of_data])
+
+
+@intrinsic
+def prefetch(typing, address):
+    """Begin to load the cache line of an address."""
+
+    def generate(context, builder, _, args):
+        generate_prefetch(builder, args[0], 1)
+        return context.get_dummy_value()
+
+    return void(int64), generate

@@ -9,7 +9,7 @@ from numba.extending import intrinsic, register_jitable
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
 from cqs.schedule.scratch import LINE_BYTES, PANEL
 
-from .decorators import compiled, linked
+from .decorators import compiled, linked, of_vectors
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .vectors import LANES, VECTOR_BYTES, load, load_bfloat16, load_float16, pointer, spread, store, transpose
 
@@ -114,25 +114,27 @@ def _number(address, kind):
     return -number if bits & np.uint16(0x8000) else number
 
 
+@of_vectors
+def _load_halves(address, kind):
+    return load_float16(address) if kind == FLOAT16 else load_bfloat16(address)
+
+
 @linked(void(int64, int64, int64, int64, REAL, int64, int64))
 def copy_row(row, item_bytes, kind, width, factor, target, target_width):
     """Copy a row, times a factor, and fill the target with zeros up to `target_width`."""
     is_half = kind in (FLOAT16, BFLOAT16) and item_bytes == _HALF
-    n = width // LANES * LANES if is_half or (kind == OWN_KIND and item_bytes == ITEM) else 0
-    factors = spread(factor)
-    if kind == OWN_KIND:
-        for d in range(0, n, LANES):
-            store(load(row + d * item_bytes) * factors, target + d * ITEM)
-    elif kind == FLOAT16:
-        for d in range(0, n, LANES):
-            store(load_float16(row + d * item_bytes) * factors, target + d * ITEM)
-    else:
-        for d in range(0, n, LANES):
-            store(load_bfloat16(row + d * item_bytes) * factors, target + d * ITEM)
-    for d in range(n, width):
-        write(_number(row + d * item_bytes, kind) * factor, target + d * ITEM)
-    for d in range(width, target_width):
+    for d in range(width // LANES * LANES, target_width - LANES + 1, LANES):
+        store(spread(_ZERO), target + d * ITEM)
+    for d in range(max(width, target_width // LANES * LANES), target_width):
         write(_ZERO, target + d * ITEM)
+    if width < LANES or not (is_half or (kind == OWN_KIND and item_bytes == ITEM)):
+        for d in range(width):
+            write(_number(row + d * item_bytes, kind) * factor, target + d * ITEM)
+        return
+    for first in range(0, width, LANES):
+        d = min(first, width - LANES)  # the last vector may overlap the one before
+        numbers = _load_halves(row + d * _HALF, kind) if is_half else load(row + d * ITEM)
+        store(numbers * spread(factor), target + d * ITEM)
 
 
 @linked(void(*[int64] * 6))
@@ -148,8 +150,7 @@ def _widen_rows(rows, row_bytes, kind, n_rows, width, target, target_row):
     """Do what `copy_rows` does, for numbers of 16 bits."""
     for _ in range(n_rows):
         for d in range(0, width, LANES):
-            place = rows + d * _HALF
-            store(load_float16(place) if kind == FLOAT16 else load_bfloat16(place), target + d * ITEM)
+            store(_load_halves(rows + d * _HALF, kind), target + d * ITEM)
         rows, target = rows + row_bytes, target + target_row
 
 

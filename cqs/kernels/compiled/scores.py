@@ -4,12 +4,13 @@ import numpy as np
 from numba import boolean, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.scratch import LINE_BYTES, PANEL, TILE_KEYS
 
 from .decorators import inlined, linked
 from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, REAL, as_real
+from .prefetching import prefetch
 from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, load, spread, store, transpose, where_less
 
@@ -117,6 +118,8 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
         if has_rows:
             place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
             n_here = n_keys if j < n_lanes else 0
+            for offset in range(0, n_here * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
+                prefetch(place + n_keys * change.bias_item + offset)
             copy_row(place, change.bias_item, change.bias_kind, n_here, _ONE, rows + j * _KEYS_BYTES, padded(n_keys))
         head, row = (head, row + 1) if row + 1 < n_rows else (min(head + 1, last_head), 0)
     if has_slopes:

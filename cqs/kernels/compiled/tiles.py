@@ -41,7 +41,19 @@ from .reading import (
 )
 from .rounding import round_small_to_zero
 from .scores import change_row, change_scores
-from .vectors import LANES, VECTOR_BYTES, any_less, largest_of, load, spread, store, sum_of, transpose, where_less
+from .vectors import (
+    LANES,
+    VECTOR_BYTES,
+    any_less,
+    larger,
+    largest_of,
+    load,
+    spread,
+    store,
+    sum_of,
+    transpose,
+    where_less,
+)
 
 __all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
@@ -59,14 +71,11 @@ def _largest(scores, n_keys, top):
     whole = n_keys // 4 * 4
     for i in range(0, whole, 4):
         place = scores + i * ROW
-        one, two, three, four = load(place), load(place + ROW), load(place + 2 * ROW), load(place + 3 * ROW)
-        a, b = where_less(a, one, one, a), where_less(b, two, two, b)
-        c, d = where_less(c, three, three, c), where_less(d, four, four, d)
+        a, b = larger(a, load(place)), larger(b, load(place + ROW))
+        c, d = larger(c, load(place + 2 * ROW)), larger(d, load(place + 3 * ROW))
     for i in range(whole, n_keys):
-        score = load(scores + i * ROW)
-        a = where_less(a, score, score, a)
-    a, c = where_less(a, b, b, a), where_less(c, d, d, c)
-    return where_less(a, c, c, a)
+        a = larger(a, load(scores + i * ROW))
+    return larger(larger(a, b), larger(c, d))
 
 
 @of_vectors
@@ -135,7 +144,7 @@ def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
             for i in range(n_keys, padded(n_keys)):
                 write(_NOTHING, row + i * ITEM)
             for place in range(row, row + n_keys * ITEM, VECTOR_BYTES):
-                largest = where_less(largest, load(place), load(place), largest)
+                largest = larger(largest, load(place))
             write(largest_of(largest), factors + j * ITEM)
         if raise_tops(factors + offset, 1, times, tops + offset, totals + offset, factors + offset):
             grew |= 1 << n

@@ -31,6 +31,7 @@ __all__ = [
     "all_less",
     "any_less",
     "interleaved",
+    "larger",
     "largest_of",
     "load",
     "load_bfloat16",
@@ -156,8 +157,17 @@ def _reduced(combine):
     return reduce
 
 
-sum_of = _reduced(ir.IRBuilder.fadd)
-largest_of = _reduced(lambda builder, a, b: builder.select(builder.fcmp_ordered("<", a, b), b, a))  # without NaN
+def _generate_larger(builder, a, b):
+    return builder.select(builder.fcmp_ordered("<", a, b), b, a)
+
+
+@intrinsic
+def larger(typing, a, b):
+    """Return the maximum in each lane; a where either is NaN."""
+    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), lambda _, builder, __, args: _generate_larger(builder, *args)
+
+
+sum_of, largest_of = _reduced(ir.IRBuilder.fadd), _reduced(_generate_larger)
 
 
 @intrinsic
