@@ -134,7 +134,7 @@ def test_no_two_packages_or_modules_need_each_other() -> None:
 )
 def test_an_upward_import_is_caught(path: str, source: str) -> None:
     (message,) = upward_imports(source, Path(path))
-    assert message.startswith(path)
+    assert message.startswith(str(Path(path)))
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,8 @@ import zarr
 from systems import IS_WINDOWS
 
 import cqs
-from cqs.errors import OutputError
+from cqs.cli.files import read_array
+from cqs.errors import OptionError, OutputError
 from cqs.sources.files import rename
 from cqs.sources.npy_output import NpyOutput
 from cqs.sources.overlap import is_same_file
@@ -170,3 +171,10 @@ def test_files_without_numbers_are_told_apart_by_their_paths(tmp_path: Path, mon
     monkeypatch.setattr(Path, "stat", lambda *_, **__: os.stat_result((0,) * 10))
     assert is_same_file(one, other / ".." / "one")
     assert not is_same_file(one, other)
+
+
+def test_a_truncated_array_of_an_option_is_not_taken_for_a_lack_of_memory(tmp_path: Path) -> None:
+    np.save(path := tmp_path / "bias.npy", X)
+    os.truncate(path, 1000)
+    with pytest.raises(OptionError, match=r"be a complete \.npy file"):
+        read_array("--bias", str(path))

@@ -36,6 +36,7 @@ __all__ = [
 FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
 # errors that NumPy and `zipfile` raise when they read a damaged file
+_BEYOND_THE_END = 8  # "not enough memory", the error of Windows for a map that is longer than its file
 _UNREADABLE = (
     ValueError, EOFError, KeyError, TypeError, OverflowError, RuntimeError, lzma.LZMAError, zipfile.BadZipFile,
     zlib.error, pickle.UnpicklingError, SyntaxError, TokenError,
@@ -116,7 +117,9 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
     _refuse_archive(path)
     try:
         array: npt.NDArray[Any] = np.lib.format.open_memmap(path, "r")
-    except _UNREADABLE as error:
+    except (*_UNREADABLE, OSError) as error:
+        if isinstance(error, OSError) and getattr(error, "winerror", None) != _BEYOND_THE_END:
+            raise
         raise _unreadable(path, "a complete .npy file of numbers", error) from None
     return _as_saved(array)
 
