@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from systems import needs_unix
 
 import cqs
 from cqs import machine
@@ -33,7 +34,7 @@ from cqs import machine
             None,
             2,
         ),
-        ({"own": "0::/a\fb\n\n", "a\fb/cpu.max": "300000 100000\n"}, None, 3),
+        pytest.param({"own": "0::/a\fb\n\n", "a\fb/cpu.max": "300000 100000\n"}, None, 3, marks=needs_unix),
     ],
 )
 def test_a_process_uses_no_more_cpus_than_it_may(

@@ -53,3 +53,12 @@ def test_a_bias_that_absorbs_whole_scores_excuses_nothing(bias: float, monkeypat
     assert_exact(out, *inputs(), bias=np.full((1, 1), bias))
     with pytest.raises(AssertionError, match="out is off"):
         assert_exact(out * (1 + 1e-14), *inputs(), bias=np.full((1, 1), bias))
+
+
+@needs_long_double
+@pytest.mark.parametrize("score", [-720.0, -750.0])
+def test_a_huge_value_may_count_although_its_weight_underflows(score: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    q, k, v = np.ones((1, 1, 1)), np.array([[[0], [score]]]), np.array([[[0], [1e30]]])
+    out, _ = reference_attention(q, k, v)
+    monkeypatch.setattr(np, "longdouble", np.float64)
+    assert_exact(out, q, k, v)

@@ -7,8 +7,9 @@ import numpy as np
 
 from cqs.types import Floats
 
-__all__ = ["matmul", "shifted_exp", "wider", "with_unseen_errors"]
+__all__ = ["matmul", "shifted_exp", "weights_of", "wider"]
 
+_LIMITS, _VANISHING = np.finfo(np.float64), -790  # weights of lower exponents are 0 even if they are scaled by 2^64
 _COARSE = 2.0**53  # scores from which on numbers are 2 apart; equal ones must have equal weights
 
 
@@ -17,15 +18,18 @@ def wider(dtype: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype(np.float64 if dtype == np.float32 else np.longdouble)
 
 
-def with_unseen_errors(weights: Floats, scores: Floats, rng: "np.random.Generator | None") -> Floats:
-    """Change weights in place as if their scores were rounded at random, if there is `rng` and no `wider` dtype.
+def weights_of(scores: Floats, *shifts: Floats, rng: "np.random.Generator | None") -> Floats:
+    """Return `shifted_exp`, with random rounding errors if there is `rng` and no `wider` dtype.
 
-    The exact formula then rounds scores just as the plain one does, which would seem to have no error. Other queries do
+    The exact formula then rounds just as the plain one does, which would seem to have no error. Other queries do
     not reveal it either if a bias or a cap absorbs the difference.
     """
+    weights = shifted_exp(scores, *shifts)
     if rng is not None and wider(scores.dtype).itemsize == scores.itemsize:
         ulps = np.spacing(np.where(abs(scores) < _COARSE, scores, 0))
         weights *= np.exp(ulps * rng.triangular(-1, 0, 1, scores.shape))  # rounded twice: changed, and shifted
+        is_subnormal = (weights < _LIMITS.smallest_normal) & (reduce(np.subtract, shifts, scores) > _VANISHING)
+        weights[is_subnormal] += _LIMITS.smallest_subnormal
     return weights
 
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
-from cqs.oracle.arithmetic import matmul, shifted_exp, wider, with_unseen_errors
+from cqs.oracle.arithmetic import matmul, shifted_exp, weights_of, wider
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, levels_of, smallest_normal
 from cqs.problem import DTYPES, dtype_name
@@ -25,7 +25,7 @@ class _Evaluation(NamedTuple):
     q: Floats
     for_q: float
     for_scores: float
-    rng: "np.random.Generator | None" = None  # for `with_unseen_errors`
+    rng: "np.random.Generator | None" = None  # for `weights_of`
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -268,8 +268,7 @@ class BackwardFormula:
             if lse is not None:
                 is_recovered = coarse_rows(lse) & (lse == shift + logarithm)
                 shifts = np.where(is_recovered, shifts[0], unseeing(np, lse)), np.where(is_recovered, shifts[1], 0)
-            weights = with_unseen_errors(shifted_exp(changed_scores, *shifts), changed_scores, side.rng)
-            return _Softmax(weights, slopes, shift + logarithm)
+            return _Softmax(weights_of(changed_scores, *shifts, rng=side.rng), slopes, shift + logarithm)
 
     def _gradients(self, side: _Evaluation, softmax: _Softmax, of_magnitudes: bool = False) -> list[Floats]:
         """Evaluate the formula, or with `of_magnitudes` the same sums over the magnitudes of all terms."""

@@ -12,7 +12,7 @@ from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespac
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.masks import Mask
-from cqs.oracle.arithmetic import matmul, shifted_exp, wider, with_unseen_errors
+from cqs.oracle.arithmetic import matmul, weights_of, wider
 from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats, Integers
@@ -55,7 +55,7 @@ class _Side:
     q: Floats
     for_k: float
     for_scores: float
-    rng: "np.random.Generator | None" = None  # for `with_unseen_errors`
+    rng: "np.random.Generator | None" = None  # for `weights_of`
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -174,7 +174,7 @@ class Rows:
                 v = self.v[..., keys, :].astype(dtype)
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
-                    weights = with_unseen_errors(shifted_exp(scores, shifts[i]), scores, sides[i].rng)
+                    weights = weights_of(scores, shifts[i], rng=sides[i].rng)
                     totals[i] += weights.sum(-1, keepdims=True)
                     weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(dtype)
                     sums[i] += self._weighted(weights, v, keys)
