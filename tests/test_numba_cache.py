@@ -12,6 +12,7 @@ from zipfile import ZipFile
 import pytest
 from numba import config, float64, int64
 from numba.core.registry import cpu_target
+from systems import needs_unix
 
 import cqs
 from cqs.kernels.compiled import loading
@@ -91,6 +92,7 @@ def test_a_file_that_was_cut_short_is_replaced(
     assert [(function(), len(function.stats.cache_hits)) for function in functions] == [(7, 0), (7, 1)]
 
 
+@needs_unix  # on Windows, Numba ignores this error itself
 def test_an_index_of_another_user_is_passed_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

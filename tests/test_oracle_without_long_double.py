@@ -46,13 +46,14 @@ def test_gradients_pass_and_slightly_wrong_ones_do_not(monkeypatch: pytest.Monke
         assert_exact_gradients((dq, dk, dv * (1 + 3e-14)), *arrays, **options)
 
 
-@pytest.mark.parametrize("bias", [-1e17, -1e30, np.finfo(np.float64).min])
-def test_a_bias_that_absorbs_whole_scores_excuses_nothing(bias: float, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("bias", [-1e4, -1e9, -1e15, -1e17, -1e30, np.finfo(np.float64).min])
+def test_large_scores_that_are_equal_excuse_nothing(bias: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(np, "longdouble", np.float64)
-    out = inputs()[2].mean(axis=1, keepdims=True).repeat(90, axis=1)
-    assert_exact(out, *inputs(), bias=np.full((1, 1), bias))
+    q, k, v = inputs()
+    out = v.mean(axis=1, keepdims=True).repeat(90, axis=1)
+    assert_exact(out, 0 * q, k, v, bias=np.full((1, 1), bias))
     with pytest.raises(AssertionError, match="out is off"):
-        assert_exact(out * (1 + 1e-14), *inputs(), bias=np.full((1, 1), bias))
+        assert_exact(out * (1 + 1e-14), 0 * q, k, v, bias=np.full((1, 1), bias))
 
 
 @needs_long_double

@@ -35,8 +35,8 @@ __all__ = [
 
 FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
-# errors that NumPy and `zipfile` raise when they read a damaged file
 _BEYOND_THE_END = 8  # "not enough memory", the error of Windows for a map that is longer than its file
+# errors that NumPy and `zipfile` raise when they read a damaged file
 _UNREADABLE = (
     ValueError, EOFError, KeyError, TypeError, OverflowError, RuntimeError, lzma.LZMAError, zipfile.BadZipFile,
     zlib.error, pickle.UnpicklingError, SyntaxError, TokenError,

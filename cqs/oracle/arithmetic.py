@@ -10,7 +10,8 @@ from cqs.types import Floats
 __all__ = ["matmul", "shifted_exp", "weights_of", "wider"]
 
 _LIMITS, _VANISHING = np.finfo(np.float64), -790  # weights of lower exponents are 0 even if they are scaled by 2^64
-_COARSE = 2.0**53  # scores from which on numbers are 2 apart; equal ones must have equal weights
+_COARSE = 2.0**53  # scores from which on numbers are 2 apart
+_N_ERRORS = 1021  # a prime, so that all bits of a score choose its error
 
 
 def wider(dtype: np.dtype[Any]) -> np.dtype[Any]:
@@ -27,7 +28,8 @@ def weights_of(scores: Floats, *shifts: Floats, rng: "np.random.Generator | None
     weights = shifted_exp(scores, *shifts)
     if rng is not None and wider(scores.dtype).itemsize == scores.itemsize:
         ulps = np.spacing(np.where(abs(scores) < _COARSE, scores, 0))
-        weights *= np.exp(ulps * rng.triangular(-1, 0, 1, scores.shape))  # rounded twice: changed, and shifted
+        errors = rng.triangular(-1, 0, 1, _N_ERRORS)  # scores are rounded twice: changed, and shifted
+        weights *= np.exp(ulps * errors[scores.view(np.uint64) % _N_ERRORS])  # equal scores keep equal weights
         is_subnormal = (weights < _LIMITS.smallest_normal) & (reduce(np.subtract, shifts, scores) > _VANISHING)
         weights[is_subnormal] += _LIMITS.smallest_subnormal
     return weights
