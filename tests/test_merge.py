@@ -1,5 +1,6 @@
-"""Algebraic laws of merging partial results, on every library, and a comparison with the definition in long double."""
+"""Algebraic laws of merging partial results, on every library, and a comparison with the definition in decimals."""
 
+from decimal import Decimal
 from typing import Any
 
 import array_api_strict
@@ -59,12 +60,12 @@ def checked(*merging: Partial) -> Partial:
 
 
 def exact(a: Partial, b: Partial) -> Partial:
-    """Merge by the definition, in long double."""
-    lse_a, lse_b = (x.lse.astype(np.longdouble) + x.rest for x in (a, b))
-    lse = np.logaddexp(lse_a, lse_b)
-    shift = np.where(lse == -np.inf, 0, lse)
-    out = a.out * np.exp(lse_a - shift)[:, None] + b.out * np.exp(lse_b - shift)[:, None]
-    return Partial(out, lse)
+    """Merge by the definition, with 28 digits."""
+    decimals, logarithms = np.frompyfunc(Decimal, 1, 1), np.frompyfunc(Decimal.ln, 1, 1)
+    of_a, of_b = (np.exp(decimals(x.lse) + decimals(x.rest))[:, None] for x in (a, b))
+    total = of_a + of_b
+    out = (decimals(a.out) * of_a + decimals(b.out) * of_b) / np.where(total == 0, 1, total)
+    return Partial(out.astype(float), logarithms(total[:, 0]).astype(float))
 
 
 def assert_close(actual: Partial, expected: Partial, parts: list[Partial]) -> None:

@@ -63,3 +63,10 @@ def test_a_huge_value_may_count_although_its_weight_underflows(score: float, mon
     out, _ = reference_attention(q, k, v)
     monkeypatch.setattr(np, "longdouble", np.float64)
     assert_exact(out, q, k, v)
+
+
+def test_the_mean_of_the_largest_values_is_finite(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(np, "longdouble", np.float64)
+    q, k, v = inputs()
+    v[:] = np.finfo(np.float64).max, -np.inf, np.nan, 1e-305
+    np.testing.assert_allclose(reference_attention(q, k, v)[0], v[:, :1].repeat(90, axis=1), rtol=1e-15)

@@ -21,6 +21,7 @@ __all__ = ["EVALUATIONS", "Rows", "as_numpy"]
 
 EVALUATIONS = 9  # of the plain formula; a single one may be nearly exact by chance for small arrays
 
+_LOWER = 2.0**-64  # factor for values, with which no sum of them overflows
 _AREA = 2 << 20  # elements of a block of scores, keys or values: 16 MiB in float64
 
 
@@ -101,6 +102,10 @@ class Rows:
         """
         side = _Side(self.q.astype(wider(self._dtype)), 1.0, self.scale)
         ((both, lse),) = self._formula([side], with_magnitudes=True)
+        if both.itemsize == self.q.itemsize and not np.isfinite(both).all():  # without a wider dtype, sums may overflow
+            ((small, _),) = self._formula([side], with_magnitudes=True, for_v=_LOWER)
+            largest = np.where(np.isfinite(small), np.finfo(small.dtype).max * _LOWER, np.inf)
+            both = np.where(np.isfinite(both), both, np.clip(small, -largest, largest) / _LOWER)
         E = self.v.shape[-1]
         out, of_magnitudes = both[..., :E], both[..., E:]
         return out, lse, of_magnitudes
@@ -146,9 +151,9 @@ class Rows:
         return np.dtype(DTYPES[dtype_name(self.q)].accumulator)
 
     def _formula(
-        self, sides: list[_Side], with_magnitudes: bool = False, weights_dtype: Any = None
+        self, sides: list[_Side], with_magnitudes: bool = False, weights_dtype: Any = None, for_v: float = 1.0
     ) -> list[tuple[Floats, Floats]]:
-        """Evaluate softmax(scores) v and the log-sum-exp for each side; optionally, append the magnitudes to v.
+        """Evaluate softmax(scores) (`for_v` v) and the log-sum-exp of each side; optionally, append magnitudes to v.
 
         Keys are read twice, first for the maximum of each row and then for the sums, so that no sum has to be rescaled.
         If they are a single block, the scores of a single side are kept in between.
@@ -172,6 +177,7 @@ class Rows:
                 shifts = [shift + dtype.type(i * log(2) / len(sides)) for i, shift in enumerate(shifts)]
             for keys in blocks:
                 v = self.v[..., keys, :].astype(dtype)
+                v = v if for_v == 1 else v * for_v
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
                     weights = weights_of(scores, shifts[i], rng=sides[i].rng)

@@ -1,7 +1,7 @@
 """Code that Numba compiles for the kernel `numba`.
 
-The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `products`, `hiding` and `tiles`, up to
-`loops`. Threads take items by `sharing`. `backward_bias`, `backward_tiles` and `backward` compute gradients, and
+The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `products`, `dots`, `hiding` and `tiles`,
+up to `loops`. Threads take items by `sharing`. `backward_bias`, `backward_tiles` and `backward` compute gradients, and
 `merging` merges partial results. `pieces`, `weighing`, `amx` and `amx_tiles` are for processors with AMX.
 `decorators` says how each function is compiled.
 

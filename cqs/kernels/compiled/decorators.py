@@ -23,8 +23,8 @@ def compiled(signature, is_short=False):
     Functions with `is_short`, which take a few microseconds, keep the GIL. If they released it, another thread could
     take it, and the caller would wait until that thread releases it again.
 
-    The function cannot allocate arrays, since it is compiled without Numba's runtime. That would count references to
-    each array that is passed on or sliced, by slow atomic instructions.
+    The function cannot allocate arrays: Numba's runtime is left out, since it counts the references to each array that
+    is passed on or sliced, by slow atomic instructions.
     """
 
     def decorate(function):

@@ -161,7 +161,7 @@ def _block(n_lanes, n_rows, depth, value_width, tokens, pieces, room):
 def _fill_panel(panel, queries, batch, head, first_row, factor, rows):
     """Write the queries of a panel and reset its sums. Return whether some numbers are too small for AMX."""
     lanes = batch, head, first_row, panel.n_rows, panel.lane, panel.n_lanes, factor
-    fill(panel.sums, panel.width * (PANEL if panel.pieces > 0 else panel.n_lanes), _ZERO)
+    fill(panel.sums, panel.width * (PANEL if panel.pieces > 0 else panel.n_lanes), _ZERO)  # others reach no result
     fill(panel.sums + panel.width * ROW, PANEL, _ZERO)
     fill(panel.tops, PANEL, _NOTHING)
     if HAS_AMX_TILES and panel.pieces > 0:  # a constant: without AMX, this branch is not compiled

@@ -15,6 +15,7 @@ __all__ = ["merge_few_rows", "merge_rows"]
 
 _ZERO, _ONE, _LOWEST = as_real(0), as_real(1), LIMITS.min
 _N_VECTORS = 6  # log-sum-exps, rounding errors and weights of both sides
+_WEIGHTS = 4 * VECTOR_BYTES  # where the last two begin
 
 
 @of_vectors
@@ -43,8 +44,8 @@ def _merge_sums(room):
     weight_total, weight_part = exp(above_total - rest), exp(above_part - rest)
     both = weight_total + weight_part  # in [1, 2], or 0 where no key was seen, or NaN
     divisor = where_less(both, one, one, both)
-    store(weight_total / divisor, room + 4 * VECTOR_BYTES)
-    store(weight_part / divisor, room + 5 * VECTOR_BYTES)
+    store(weight_total / divisor, room + _WEIGHTS)
+    store(weight_part / divisor, room + _WEIGHTS + VECTOR_BYTES)
     merged, lost = _two_sum(shift, log1p(where_less(weight_total, weight_part, weight_total, weight_part)))
     merged, lost = _two_sum(merged, lost + rest)
     merged = where_less(top, lowest, where_less(both, one, top, merged), merged)  # no key was seen, and no NaN
@@ -115,7 +116,7 @@ def merge_rows(out, lse, rest, part_out, part_lse, part_rest):
             _copy(room, sums + offset, n)
             _copy(room + VECTOR_BYTES, rests + offset, n)
             for i in range(n):
-                row, weights = first + i, room + 4 * VECTOR_BYTES + i * ITEM
+                row, weights = first + i, room + _WEIGHTS + i * ITEM
                 weight_total, weight_part = read(weights, _ZERO), read(weights + VECTOR_BYTES, _ZERO)
                 to, source = to_row + row * out.strides[1], from_row + row * part_out.strides[1]
                 _add_row(to, source, whole, weight_total, weight_part)
