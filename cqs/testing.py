@@ -115,9 +115,9 @@ def assert_exact(
     finite wherever the plain formula is, and the same infinity where only rounding makes that overflow. Wherever the
     float64 result is infinite or NaN, the output must be the same. So if the weight of an infinite value vanishes in
     float32, which gives NaN, the output is refused. For float64 inputs, the comparison uses long double instead of
-    float64, if the machine supports it. Where it does not, as on Windows and on Apple's processors, the errors that
-    the plain formula makes by rounding scores cannot be measured, so they are drawn at random, up to one unit in the
-    last place. If the bias of one row cancels products in the millions, errors in other rows may go unnoticed.
+    float64, if the machine supports it. Where it does not, as on Windows and on Apple's processors, the reference has
+    errors of its own, and a correct float64 result may fail, above all with a large bias. If the bias of one row
+    cancels products in the millions, errors in other rows may go unnoticed.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(

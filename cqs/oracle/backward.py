@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
-from cqs.oracle.arithmetic import matmul, shifted_exp, weights_of, wider
+from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, levels_of, smallest_normal
 from cqs.problem import DTYPES, dtype_name
@@ -25,7 +25,6 @@ class _Evaluation(NamedTuple):
     q: Floats
     for_q: float
     for_scores: float
-    rng: "np.random.Generator | None" = None  # for `weights_of`
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -145,7 +144,8 @@ class BackwardFormula:
 
     def exact(self) -> tuple[list[Floats], list[Floats]]:
         """Evaluate in higher precision; return the gradients, and the sums of the magnitudes of their terms."""
-        side = _Evaluation(self.q.astype(wider(self._dtype)), 1.0, self.scale)
+        wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
+        side = _Evaluation(self.q.astype(wide_dtype), 1.0, self.scale)
         softmax = self._softmax(side)
         return self._gradients(side, softmax), self._gradients(side, softmax, of_magnitudes=True)
 
@@ -162,7 +162,7 @@ class BackwardFormula:
             towards = rng.choice([-np.inf, np.inf], q.shape).astype(q.dtype)
             near = q if i < 2 else np.nextafter(q, towards)
             for_q, for_scores = ((1.0, self.scale), (self.scale, 1.0))[i % 2]
-            side = _Evaluation(near, for_q, for_scores, None if i < 2 else rng)
+            side = _Evaluation(near, for_q, for_scores)
             if lse is None:
                 lse = np.add(*self._shift_and_logarithm(self._scores(side)[1]))
                 continue
@@ -268,7 +268,7 @@ class BackwardFormula:
             if lse is not None:
                 is_recovered = coarse_rows(lse) & (lse == shift + logarithm)
                 shifts = np.where(is_recovered, shifts[0], unseeing(np, lse)), np.where(is_recovered, shifts[1], 0)
-            return _Softmax(weights_of(changed_scores, *shifts, rng=side.rng), slopes, shift + logarithm)
+            return _Softmax(shifted_exp(changed_scores, *shifts), slopes, shift + logarithm)
 
     def _gradients(self, side: _Evaluation, softmax: _Softmax, of_magnitudes: bool = False) -> list[Floats]:
         """Evaluate the formula, or with `of_magnitudes` the same sums over the magnitudes of all terms."""

@@ -12,7 +12,7 @@ from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespac
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.masks import Mask
-from cqs.oracle.arithmetic import matmul, weights_of, wider
+from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats, Integers
@@ -56,7 +56,6 @@ class _Side:
     q: Floats
     for_k: float
     for_scores: float
-    rng: "np.random.Generator | None" = None  # for `weights_of`
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -100,7 +99,8 @@ class Rows:
         magnitudes : array, `(..., R, E)`
             Weighted means of the magnitudes of the values. They limit the accuracy of the output if values cancel.
         """
-        side = _Side(self.q.astype(wider(self._dtype)), 1.0, self.scale)
+        wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
+        side = _Side(self.q.astype(wide_dtype), 1.0, self.scale)
         ((both, lse),) = self._formula([side], with_magnitudes=True)
         if both.itemsize == self.q.itemsize and not np.isfinite(both).all():  # without a wider dtype, sums may overflow
             ((small, _),) = self._formula([side], with_magnitudes=True, for_v=_LOWER)
@@ -143,7 +143,7 @@ class Rows:
             towards = rng.choice([-np.inf, np.inf], q.shape).astype(q.dtype)
             near_q = q if i < len(placements) else np.nextafter(q, towards)
             with np.errstate(all="ignore"):
-                sides.append(_Side(near_q * q.dtype.type(for_q), for_k, for_scores, rng if i else None))
+                sides.append(_Side(near_q * q.dtype.type(for_q), for_k, for_scores))
         return self._formula(sides)
 
     @property
@@ -180,7 +180,7 @@ class Rows:
                 v = v if for_v == 1 else v * for_v
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
-                    weights = weights_of(scores, shifts[i], rng=sides[i].rng)
+                    weights = shifted_exp(scores, shifts[i])
                     totals[i] += weights.sum(-1, keepdims=True)
                     weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(dtype)
                     sums[i] += self._weighted(weights, v, keys)
