@@ -114,10 +114,11 @@ def assert_exact(
     or to both queries and keys, and most of them change the queries by one unit in the last place. The output must be
     finite wherever the plain formula is, and the same infinity where only rounding makes that overflow. Wherever the
     float64 result is infinite or NaN, the output must be the same. So if the weight of an infinite value vanishes in
-    float32, which gives NaN, the output is refused. For float64 inputs, the comparison uses long double instead of
-    float64, if the machine supports it. Where it does not, as on Windows and on Apple's processors, the reference has
-    errors of its own, and a correct float64 result may fail, above all with a large bias. If the bias of one row
-    cancels products in the millions, errors in other rows may go unnoticed.
+    float32, which gives NaN, the output is refused. For float64 inputs, the comparison uses numbers with 64 significant
+    bits instead of float64: the long double of x86, or the same precision in software, as on Windows and on ARM. A
+    `score_mod` gets scores in float64 if it needs tensors or, in software, anything but arithmetic, comparisons,
+    `where`, `clip`, `exp`, `log`, `tanh` and `cosh`. If such a function adds large numbers, a correct float64 result
+    may fail. If the bias of one row cancels products in the millions, errors in other rows may go unnoticed.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(
@@ -308,7 +309,7 @@ def _fault(name: str, judgement: Judgement, x: Floats, exact: Floats | None) -> 
     """Describe what is wrong with an array, and where."""
     if judgement.first_broken is not None:
         i = judgement.first_broken
-        due = "finite" if exact is None or np.isfinite(exact[i]) else f"{exact[i]}"
+        due = "finite" if exact is None or np.isfinite(exact[i]) else f"{float(exact[i])}"
         return f"{name} must be {due} at {i}, got {x[i]}; {_places(name, judgement)}"
     measures = (
         ("", judgement.absolute),

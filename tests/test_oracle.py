@@ -65,12 +65,12 @@ def test_the_reference_takes_masks_and_scores() -> None:
         np.testing.assert_allclose(x, due, rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.parametrize(("dtype", "better"), [("float32", np.float64), ("float64", np.longdouble)])
-def test_the_oracle_is_more_precise_than_what_it_judges(dtype: str, better: type) -> None:
+@pytest.mark.parametrize(("dtype", "n_bits"), [("float32", 53), ("float64", 64)])
+def test_the_oracle_is_more_precise_than_what_it_judges(dtype: str, n_bits: int) -> None:
     q, k, v = (x[0] for x in arrays(dtype))
     rows = Rows(q, k, v, np.arange(len(q)), 0.4, NoMask())
     out, lse, _ = rows.exact()
-    assert out.dtype == lse.dtype == better
+    assert all((0 * x + 1 + 2.0 ** (1 - n_bits) > 1).all() for x in (out, lse))
     plain = rows.plain()
     assert len(plain) == EVALUATIONS
     assert len({formula.tobytes() for formula, _ in plain}) == EVALUATIONS

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from systems import needs_long_double
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.oracle.arithmetic import widened
 from cqs.testing import assert_exact
 
 
@@ -148,7 +148,7 @@ def test_what_is_not_finite_takes_no_digits_from_other_columns(kernel: str, dtyp
     np.testing.assert_array_equal(cqs.attention(x, x, v, kernel=kernel), [[[small, np.inf, np.nan]] * 2])
 
 
-@pytest.mark.parametrize(("dtype", "least"), [("float32", 103), pytest.param("float64", 744, marks=needs_long_double)])
+@pytest.mark.parametrize(("dtype", "least"), [("float32", 103), ("float64", 744)])
 def test_the_smallest_weights_have_exact_gradients(dtype: str, least: int) -> None:
     """Their sums with large values are normal numbers, and count."""
     distances = np.linspace(0, least, 60)[1:]
@@ -157,7 +157,7 @@ def test_the_smallest_weights_have_exact_gradients(dtype: str, least: int) -> No
     v[0, 0] = 0
     out, lse = cqs.attention(q, k, v, scale=1.0, return_lse=True, kernel="numba")
     found = cqs.attention_backward(q, q, k, v, out, lse, scale=1.0, kernel="numba").dk[0, 1:, 0]
-    weights = np.exp(k[0, :, 0].astype(np.longdouble))
-    weights /= weights.sum()
-    expected = weights[1:] * (1e20 - 1e20 * weights[1:].sum())
+    weights = np.exp(widened(k[0, :, 0]))
+    weights /= weights.sum(0)
+    expected = weights[1:] * (1e20 - 1e20 * weights[1:].sum(0))
     np.testing.assert_allclose(found, expected.astype(np.float64), rtol=1e-3 if dtype == "float32" else 1e-11)

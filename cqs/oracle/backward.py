@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from cqs.backend.blas import single_threaded_blas
 from cqs.kernels.recomputed_weights import coarse_rows, unseeing
-from cqs.oracle.arithmetic import matmul, shifted_exp
+from cqs.oracle.arithmetic import cast_like, matmul, shifted_exp, widened
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.judging import Judgement, Rounding, eps_of, judge_out, judged_by_few, levels_of, smallest_normal
 from cqs.problem import DTYPES, dtype_name
@@ -71,10 +71,10 @@ class Evaluated:
     def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
         """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""
         with np.errstate(all="ignore"):
-            step = _finite(np.clip(actual.astype(self.exact.dtype) - self.exact, -slack, slack))
+            step = _finite(np.clip(cast_like(actual, self.exact) - self.exact, -slack, slack))
 
             def moved(x: Floats) -> Floats:
-                return _finite((x + step).astype(x.dtype))
+                return _finite(cast_like(x + step, x))
 
             rounding = self.rounding and replace(self.rounding, formulas=list(map(moved, self.rounding.formulas)))
             return Evaluated(moved(self.exact), self.magnitudes, list(map(moved, self.plain)), rounding, None)
@@ -144,8 +144,7 @@ class BackwardFormula:
 
     def exact(self) -> tuple[list[Floats], list[Floats]]:
         """Evaluate in higher precision; return the gradients, and the sums of the magnitudes of their terms."""
-        wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
-        side = _Evaluation(self.q.astype(wide_dtype), 1.0, self.scale)
+        side = _Evaluation(widened(self.q), 1.0, self.scale)
         softmax = self._softmax(side)
         return self._gradients(side, softmax), self._gradients(side, softmax, of_magnitudes=True)
 
@@ -247,23 +246,23 @@ class BackwardFormula:
 
     def _scores(self, side: _Evaluation) -> tuple[Floats, Floats]:
         """Return the scaled scores, and the scores after all changes and the mask."""
-        q, dtype = side.q, side.q.dtype.type
+        q = side.q
         with np.errstate(all="ignore"):
-            scores = matmul(q * dtype(side.for_q), self.k.astype(q.dtype).mT)
-            scores *= dtype(side.for_scores)
-            return scores, np.where(self.visible, self.change(scores).astype(q.dtype, copy=False), -np.inf)
+            scores = matmul(q * cast_like(side.for_q, q), cast_like(self.k, q).mT)
+            scores *= cast_like(side.for_scores, q)
+            return scores, np.where(self.visible, cast_like(self.change(scores), q), -np.inf)
 
     def _inputs(self, side: _Evaluation) -> tuple[Floats, Floats, Floats, Any]:
         """Return keys, values and the gradients of the output and of the log-sum-exp, in the dtype of an evaluation."""
-        k, v, dout = (x.astype(side.q.dtype) for x in (self.k, self.v, self.dout))
-        return k, v, dout, 0 if self.dlse is None else self.dlse.astype(side.q.dtype)
+        k, v, dout = (cast_like(x, side.q) for x in (self.k, self.v, self.dout))
+        return k, v, dout, 0 if self.dlse is None else cast_like(self.dlse, side.q)
 
     def _softmax(self, side: _Evaluation, lse: Floats | None = None) -> _Softmax:
         """Return the weights, relative to another evaluation's `lse` if that is given; see `plain`."""
         scores, changed_scores = self._scores(side)
         shift, logarithm = self._shift_and_logarithm(changed_scores)
         with np.errstate(all="ignore"):
-            slopes = 1 if self.softcap is None else 1 / np.cosh(scores / scores.dtype.type(self.softcap)) ** 2
+            slopes = 1 if self.softcap is None else 1 / np.square(np.cosh(scores / cast_like(self.softcap, scores)))
             shifts = shift, unseeing(np, logarithm)
             if lse is not None:
                 is_recovered = coarse_rows(lse) & (lse == shift + logarithm)
@@ -280,9 +279,9 @@ class BackwardFormula:
             if self.out is None:
                 mean = (weights * dweights).sum(-1, keepdims=True)
             else:
-                mean = ((abs(self.out) if of_magnitudes else self.out).astype(q.dtype) * dout).sum(-1, keepdims=True)
+                mean = (cast_like(abs(self.out) if of_magnitudes else self.out, q) * dout).sum(-1, keepdims=True)
             dscores = weights * (dweights + (mean if of_magnitudes else -mean) + dlse)
-            scale = q.dtype.type(abs(self.scale) if of_magnitudes else self.scale)
+            scale = cast_like(abs(self.scale) if of_magnitudes else self.scale, q)
             return self._products(q, k, dout, weights, dscores, dscores * slopes, scale)
 
     def _products(
@@ -296,9 +295,9 @@ class BackwardFormula:
     def _shift_and_logarithm(self, scores: Floats) -> tuple[Floats, Floats]:
         """Return two terms of each row's log-sum-exp, `(..., T, 1)`: -inf in all without visible scores or sinks."""
         if self.lse is not None:
-            return np.zeros_like(self.lse, scores.dtype), self.lse.astype(scores.dtype)
+            return cast_like(np.zeros_like(self.lse), scores), cast_like(self.lse, scores)
         top = scores.max(-1, keepdims=True, initial=-np.inf)
-        sinks = None if self.sink_logits is None else self.sink_logits.astype(scores.dtype)
+        sinks = None if self.sink_logits is None else cast_like(self.sink_logits, scores)
         top = top if sinks is None else np.maximum(top, sinks)
         shift = np.where(top == -np.inf, 0, top)
         with np.errstate(all="ignore"):
@@ -312,7 +311,7 @@ def _summed(dscores: Floats, shape: tuple[int, ...], is_relative: bool) -> Float
     terms: Floats = dscores.reshape(*batch, G * shared, T, S)
     if is_relative:
         terms = np.stack([terms.trace(n, -2, -1) for n in range(1 - T, S)], axis=-1)
-    shape = (*[1] * (terms.ndim - len(shape)), *shape)
+    shape = (*[1] * (len(terms.shape) - len(shape)), *shape)
     summed: Floats = terms.sum(tuple(i for i, n in enumerate(shape) if n == 1), keepdims=True)
     return summed
 

@@ -12,7 +12,7 @@ from cqs.backend.arrays import dtype_of, is_cupy, is_of_jax, is_tensor, namespac
 from cqs.backend.blas import single_threaded_blas
 from cqs.errors import BackendError
 from cqs.masks import Mask
-from cqs.oracle.arithmetic import matmul, shifted_exp
+from cqs.oracle.arithmetic import cast_like, matmul, n_bytes_each, shifted_exp, widened
 from cqs.oracle.judging import Rounding
 from cqs.problem import DTYPES, dtype_name
 from cqs.types import Floats, Integers
@@ -21,7 +21,6 @@ __all__ = ["EVALUATIONS", "Rows", "as_numpy"]
 
 EVALUATIONS = 9  # of the plain formula; a single one may be nearly exact by chance for small arrays
 
-_LOWER = 2.0**-64  # factor for values, with which no sum of them overflows
 _AREA = 2 << 20  # elements of a block of scores, keys or values: 16 MiB in float64
 
 
@@ -90,7 +89,7 @@ class Rows:
     sink_logits: Floats | None = None
 
     def exact(self) -> tuple[Floats, Floats, Floats]:
-        """Evaluate the formula in float64, or for float64 inputs in long double, which some machines do not have.
+        """Evaluate the formula in float64, or for float64 inputs with 64 significant bits.
 
         Returns
         -------
@@ -99,13 +98,7 @@ class Rows:
         magnitudes : array, `(..., R, E)`
             Weighted means of the magnitudes of the values. They limit the accuracy of the output if values cancel.
         """
-        wide_dtype: Any = np.float64 if self._dtype == np.float32 else np.longdouble
-        side = _Side(self.q.astype(wide_dtype), 1.0, self.scale)
-        ((both, lse),) = self._formula([side], with_magnitudes=True)
-        if both.itemsize == self.q.itemsize and not np.isfinite(both).all():  # without a wider dtype, sums may overflow
-            ((small, _),) = self._formula([side], with_magnitudes=True, for_v=_LOWER)
-            largest = np.where(np.isfinite(small), np.finfo(small.dtype).max * _LOWER, np.inf)
-            both = np.where(np.isfinite(both), both, np.clip(small, -largest, largest) / _LOWER)
+        ((both, lse),) = self._formula([_Side(widened(self.q), 1.0, self.scale)], with_magnitudes=True)
         E = self.v.shape[-1]
         out, of_magnitudes = both[..., :E], both[..., E:]
         return out, lse, of_magnitudes
@@ -151,42 +144,41 @@ class Rows:
         return np.dtype(DTYPES[dtype_name(self.q)].accumulator)
 
     def _formula(
-        self, sides: list[_Side], with_magnitudes: bool = False, weights_dtype: Any = None, for_v: float = 1.0
+        self, sides: list[_Side], with_magnitudes: bool = False, weights_dtype: Any = None
     ) -> list[tuple[Floats, Floats]]:
-        """Evaluate softmax(scores) (`for_v` v) and the log-sum-exp of each side; optionally, append magnitudes to v.
+        """Evaluate softmax(scores) v and the log-sum-exp of each side; optionally, append magnitudes to v.
 
         Keys are read twice, first for the maximum of each row and then for the sums, so that no sum has to be rescaled.
         If they are a single block, the scores of a single side are kept in between.
         With a `weights_dtype`, weights are rounded to it, for each side after a multiplication by another number.
         """
-        dtype, E = sides[0].q.dtype, self.v.shape[-1] * (2 if with_magnitudes else 1)
-        tops = [np.full((*self._leading, 1), -np.inf, dtype) for _ in sides]
-        totals = [np.zeros_like(top) for top in tops]
-        sums = [np.zeros((*self._leading, E), dtype) for _ in sides]
+        q, E = sides[0].q, self.v.shape[-1] * (2 if with_magnitudes else 1)
+        tops = [cast_like(np.full((*self._leading, 1), -np.inf), q) for _ in sides]
+        totals = [np.full_like(top, 0) for top in tops]
+        sums = [cast_like(np.zeros((*self._leading, E)), q) for _ in sides]
         # the exact result has wider numbers, and twice the values: its blocks have the bytes of those in float32
-        blocks = list(self._blocks(_AREA * 4 // dtype.itemsize if with_magnitudes else _AREA))
+        blocks = list(self._blocks(_AREA * 4 // n_bytes_each(q) if with_magnitudes else _AREA))
         with np.errstate(all="ignore"), single_threaded_blas():  # more threads are slower here
             kept_scores = list(self._scores(sides, blocks[0])) if len(sides) == len(blocks) == 1 else None
             for keys in blocks:
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
                     tops[i] = np.maximum(tops[i], scores.max(-1, keepdims=True))
             if self.sink_logits is not None:
-                tops = [np.maximum(top, self.sink_logits.astype(dtype)) for top in tops]
+                tops = [np.maximum(top, cast_like(self.sink_logits, q)) for top in tops]
             shifts = [np.where(top == -np.inf, 0, top) for top in tops]  # no keys: avoid -inf - -inf, which is NaN
             if weights_dtype is not None:
-                shifts = [shift + dtype.type(i * log(2) / len(sides)) for i, shift in enumerate(shifts)]
+                shifts = [shift + q.dtype.type(i * log(2) / len(sides)) for i, shift in enumerate(shifts)]
             for keys in blocks:
-                v = self.v[..., keys, :].astype(dtype)
-                v = v if for_v == 1 else v * for_v
+                v = cast_like(self.v[..., keys, :], q)
                 v = np.concatenate([v, abs(v)], axis=-1) if with_magnitudes else v
                 for i, scores in enumerate(kept_scores or self._scores(sides, keys)):
                     weights = shifted_exp(scores, shifts[i])
                     totals[i] += weights.sum(-1, keepdims=True)
-                    weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(dtype)
+                    weights = weights if weights_dtype is None else weights.astype(weights_dtype).astype(q.dtype)
                     sums[i] += self._weighted(weights, v, keys)
             if self.sink_logits is not None:
                 for total, shift in zip(totals, shifts, strict=True):
-                    total += np.exp(self.sink_logits.astype(dtype) - shift)
+                    total += np.exp(cast_like(self.sink_logits, q) - shift)
             divisors = [np.where(total == 0, 1, total) for total in totals]
             per_side = zip(sums, divisors, totals, shifts, strict=True)
             return [(weighted / by, (shift + np.log(total))[..., 0]) for weighted, by, total, shift in per_side]
@@ -197,7 +189,7 @@ class Rows:
         if is_finite.all():
             return matmul(weights, v)
         visible = np.ones((1, 1), bool) if self.mask.hides_nothing else self.visible(np.arange(keys.start, keys.stop))
-        seen = np.broadcast_to(visible, weights.shape).astype(v.dtype)
+        seen = np.broadcast_to(visible, weights.shape).astype(np.float32)
         # the number of values by which a sum becomes NaN, infinity and minus infinity
         of_nan = seen @ np.isnan(v) + (seen * (weights == 0)) @ np.isinf(v)
         above, below = ((seen * (weights > 0)) @ (v == infinity) for infinity in (np.inf, -np.inf))
@@ -219,14 +211,14 @@ class Rows:
 
     def _scores(self, sides: list[_Side], keys: slice) -> Iterator[Floats]:
         """Yield the scores of each side for a slice of keys, with -inf where a query does not see the key."""
-        k = self.k[..., keys, :].astype(sides[0].q.dtype)
+        k = cast_like(self.k[..., keys, :], sides[0].q)
         positions = np.arange(keys.start, keys.stop)
         visible = None if self.mask.hides_nothing else self.visible(positions)
         for side in sides:
-            for_k, for_scores = k.dtype.type(side.for_k), k.dtype.type(side.for_scores)
-            scores = matmul(side.q, (k if for_k == 1 else k * for_k).mT)
+            for_k, for_scores = cast_like(side.for_k, k), cast_like(side.for_scores, k)
+            scores = matmul(side.q, (k if side.for_k == 1 else k * for_k).mT)
             scores *= for_scores
-            scores = scores if self.change is None else self.change(positions, scores).astype(scores.dtype, copy=False)
+            scores = scores if self.change is None else cast_like(self.change(positions, scores), k)
             yield scores if visible is None else np.where(visible, scores, -np.inf)
 
     def visible(self, keys: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:

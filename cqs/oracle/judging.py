@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from cqs.oracle.arithmetic import cast_like
 from cqs.types import Booleans, Floats, Integers
 
 __all__ = [
@@ -264,7 +265,7 @@ def judge(
     floors = np.maximum(rounding.floors, smallest) if rounding and narrower else smallest
     level_of = np.broadcast_to(0 if levels is None else levels, actual.shape)
     with np.errstate(all="ignore"):
-        widened, *rounded = (x.astype(actual.dtype).astype(exact.dtype) for x in (actual, *plain))
+        widened, *rounded = (cast_like(x.astype(actual.dtype), exact) for x in (actual, *plain))
         undefined = ~np.isfinite(exact)
         errors = [_errors(x, exact, ~undefined) for x in (widened, *rounded)]
         ulp = eps * max(float(abs(exact).max(initial=0, where=~undefined)), least)
@@ -274,9 +275,7 @@ def judge(
             "rounding": (Deviation((), 0.0), np.zeros_like(undefined)),
         }
         if rounding and narrower:
-            errors += [
-                _errors(x.astype(actual.dtype).astype(exact.dtype), exact, ~undefined) for x in rounding.formulas
-            ]
+            errors += [_errors(cast_like(x.astype(actual.dtype), exact), exact, ~undefined) for x in rounding.formulas]
             of_sums = magnitudes * (ULPS * eps_of(sums) / eps)  # what the relative comparison allows them
             sizes = np.maximum(np.maximum(rounding.sizes, abs(exact)), np.maximum(of_sums, smallest))
             measures["rounding"] = _measure(_shares(errors, sizes), granted, level_of)
@@ -321,8 +320,8 @@ def levels_of(lse: Floats) -> Integers:
     >>> levels_of(np.array([3.0, -300.0, 5000.0, -np.inf]))
     array([0, 2, 4, 0])
     """
-    sizes = np.where(np.isfinite(lse), abs(lse), 0)
-    return np.ceil(np.log2(np.maximum(sizes / _SMALL, 1)) / 2).astype(np.int64)
+    sizes = np.clip(np.where(np.isfinite(lse), abs(lse), 0) / _SMALL, 1, np.finfo(np.float64).max)
+    return np.ceil(np.log2(sizes.astype(np.float64)) / 2).astype(np.int64)
 
 
 def _errors(x: Floats, exact: Floats, finite: Booleans) -> Floats:
@@ -340,7 +339,7 @@ def _measure(errors: Sequence[Floats], granted: float, level_of: Integers) -> tu
 
     Elements are wrong if their error is larger than what is allowed.
     """
-    error, *plain = errors
+    error, *plain = (x.astype(np.float64) for x in errors)
     numbers, places = np.unique(level_of, return_inverse=True)
     levels = []
     for number in numbers:

@@ -1,11 +1,14 @@
 """The changes of scores, as their formulas say."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Self
 
 import numpy as np
 
+from cqs.oracle.arithmetic import cast_like
+from cqs.oracle.extended import Extended
 from cqs.oracle.forward import as_numpy
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
@@ -43,12 +46,10 @@ class ScoreFormula:
             return scores
         *heads, q_idx, _ = np.indices((*p.lse_shape, 1), sparse=True)
         changed = self._capped_and_biased(tuple(heads), q_idx, keys, scores.reshape(*p.lse_shape, len(keys)))
-        if self.score_mod is None:
-            return changed.astype(scores.dtype, copy=False).reshape(scores.shape)
-        modified = np.empty(changed.shape, scores.dtype)
-        for head in np.ndindex(*p.batch, p.n_heads):
-            modified[head] = self._modified(head, q_idx.reshape(-1, 1), keys, changed[head])
-        return modified.reshape(scores.shape)
+        if self.score_mod is not None and p.n_batch_heads:
+            each = np.ndindex(*p.batch, p.n_heads)
+            changed = np.stack([self._modified(head, q_idx.reshape(-1, 1), keys, changed[head]) for head in each])
+        return cast_like(changed, scores).reshape(scores.shape)
 
     def _capped_and_biased(self, head: tuple[Any, ...], q_idx: Integers, keys: Integers, scores: Floats) -> Floats:
         """Apply soft cap and bias. `head` has an index, or an array of indices, for each batch axis and for heads."""
@@ -56,7 +57,7 @@ class ScoreFormula:
         if self.softcap is not None:
             scores = self.softcap * np.tanh(scores / self.softcap)
         if isinstance(self.bias, ALiBi):
-            offsets, slopes = np.broadcast_to(self.bias.offset, p.batch), np.asarray(self.bias.slopes, scores.dtype)
+            offsets, slopes = np.broadcast_to(self.bias.offset, p.batch), cast_like(self.bias.slopes, scores)
             scores = scores - slopes[head[-1]] * abs(q_idx + offsets[head[:-1]] - keys)
         elif isinstance(self.bias, Relative):
             table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))
@@ -69,4 +70,14 @@ class ScoreFormula:
         if self.score_mod is None:
             return scores
         b = int(np.ravel_multi_index(head[:-1], self.problem.batch)) if self.problem.batch else 0
-        return self.score_mod(scores.copy(), b, head[-1], q_idx.copy(), keys.copy())
+        score_mod = self.score_mod
+
+        def called(given: Floats) -> Floats:
+            new = score_mod(given.copy(), b, head[-1], q_idx.copy(), keys.copy())
+            return np.broadcast_to(cast_like(new, scores), scores.shape)
+
+        if not isinstance(scores, Extended):
+            return called(scores)
+        with suppress(Exception):  # it needs real arrays; any other error is raised again
+            return called(scores)
+        return called(scores.astype(np.float64))
