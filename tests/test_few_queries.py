@@ -8,11 +8,11 @@ from ml_dtypes import bfloat16
 
 import cqs
 from cqs import AttentionProblem, Scheduler
-from cqs.masks import Causal, KeyLengths, Sinks, SlidingWindow
+from cqs.masks import Blocks, Causal, KeyLengths, Sinks, SlidingWindow
 from cqs.schedule import Setting, call_shape
 from cqs.schedule.call_shape import CallShape
 from cqs.scores import ALiBi
-from cqs.testing import assert_exact
+from cqs.testing import assert_exact, assert_exact_gradients
 
 pytest.importorskip("numba")
 
@@ -143,3 +143,26 @@ def test_threads_do_not_matter(T: int, threads: int, shared: int) -> None:
             cqs.attention(*arrays, strategy="tiles", workers=1, engine=cqs.engines.LocalEngine(n)) for n in (1, threads)
         )
     assert np.array_equal(one, more)
+
+
+@pytest.mark.parametrize("mask", MASKS)
+@pytest.mark.parametrize(("H", "T", "E", "dtype"), [(1, 1, 16, "f4"), (2, 3, 5, "f2"), (1, 5, 40, "f8")])
+def test_their_gradients_are_exact(H: int, T: int, E: int, dtype: str, mask: str) -> None:
+    q, k, v = inputs(H, 1, T, 601, 32, E, dtype)
+    dout, options = inputs(H, 1, T, 1, E, 1, dtype)[0], {"mask": MASKS[mask](T, 601), "scale": -0.3}
+    forward = cqs.attention(q, k, v, return_lse=True, **options)
+    assert_exact_gradients(cqs.attention_backward(dout, q, k, v, *forward, **options), dout, q, k, v, **options)
+
+
+@pytest.mark.parametrize(
+    ("H", "T", "workers", "is_biased"),
+    [(1, 1, 1, False), (2, 3, 1, False), (1, 20, 7, False), (2, 2, 1, True), (8, 1, 1, True), (8, 515, 1, True)],
+)
+def test_both_passes_round_huge_scores_alike(H: int, T: int, workers: int, is_biased: bool, monkeypatch) -> None:
+    """Otherwise the weights of a row, as the backward pass finds them, do not add up to 1."""
+    monkeypatch.setattr("cqs.kernels.numba.cut.CallCut.is_split", False)  # gradients never use AMX
+    q, k, v = inputs(H, 1, T, 512, 32, 1)
+    mask = Blocks(np.random.default_rng(0).random((T, 32)) < 0.5, (1, 16))
+    options = {"scale": 2.0**17, "mask": mask, "workers": workers, "bias": ALiBi.standard(H) if is_biased else None}
+    out, lse = cqs.attention(q, k, v, return_lse=True, **options)
+    assert cqs.attention_backward(np.ones_like(out), q, k, v, out, lse, **options).dv.sum() == pytest.approx(H * T)

@@ -11,13 +11,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import prod
-from typing import NamedTuple, cast
+from typing import cast
 
 import numpy as np
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.backward.heads import differentiate_heads, rows_of_head
+from cqs.backward.items import BLOCKS, Part, items_of, place_of
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
@@ -40,15 +41,10 @@ from cqs.schedule.scratch import (
     backward_table_bytes,
 )
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.scores import Relative, Scores
 from cqs.types import Array, Booleans, Integers
 
-__all__ = [
-    "BIAS", "BLOCKS", "MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "Part", "differentiate_compiled",
-    "is_supported", "items_of",
-]  # fmt: skip
+__all__ = ["MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
 
-BLOCKS, BIAS = slice(4, 6), 6  # columns of items, after those of their heads; see `items_of`
 MOST_SUMMED = 4096  # queries per partial sum: short sums, and short sums of those, are more accurate
 MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
@@ -67,13 +63,14 @@ def differentiate_compiled(
     threads: int = 1,
     block_bytes: int = BLOCK_BYTES,
     bias_sums: Array | None = None,
+    n_together: int = 1,
 ) -> Array:
     """Implement `cqs.backward.heads.Differentiate` for NumPy arrays.
 
     Array code computes what the loops do not support: changes of scores that `is_compiled` rejects, heads of width 0,
     scales that are 0, very small or very large, and rows whose gradients are not finite. Beyond the result, each thread
     holds the gradients of the keys of one head and about 2 MiB. With fewer than four key heads, there are also the sums
-    of up to three more shares.
+    of up to three more shares. For `n_together`, see `Call`.
     """
     if not is_supported(rows, scale, region):
         return differentiate_heads(
@@ -81,7 +78,7 @@ def differentiate_compiled(
             bias_sums=bias_sums,
         )  # fmt: skip
     variation = Variation(region, (), rows.q.shape[-3])
-    return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
+    return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together).computed(threads)
 
 
 def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
@@ -90,24 +87,13 @@ def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
     return not is_empty and can_scale(scale, dtype) and is_compiled(region) and compiled("backward", dtype) is not None
 
 
-def items_of(heads: Integers, n_blocks: int) -> Integers:
-    """Return items of the loops, `(n, 7)`, for heads `(n, 4)` that each compute the first blocks of a table."""
-    items = np.zeros((len(heads), 7), np.int64)
-    items[:, :4], items[:, BLOCKS] = heads, (0, n_blocks)
-    return items
-
-
-class Part(NamedTuple):
-    """Blocks of rows to compute, for some heads."""
-
-    heads: Integers  # `(n, 4)`: batch entry, key head, first query head, number of query heads
-    blocks: Sequence[range]
-    share: int  # index of the accumulators in `targets`
-
-
 @dataclass(frozen=True, eq=False)
 class Call:
-    """The arguments of one call."""
+    """The arguments of one call.
+
+    If heads are computed one by one that shared blocks in the forward pass, `n_together` is their number. The order in
+    which a score is added up depends on the size of its block, and huge scores must have the same bits in both passes.
+    """
 
     rows: QueryRows
     chunks: Sequence[KeyChunk]
@@ -116,6 +102,7 @@ class Call:
     variation: Variation
     block_bytes: int
     bias_sums: Array | None
+    n_together: int
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
@@ -326,13 +313,14 @@ class Call:
             -(-shape.n_keys // PAGE_KEYS),
         ]
         *room, dk, dv, used = work.buffers("backward", sizes, self.dq.dtype)
-        of_bias = (0, 0, 0) if bias_sums is None else _place_of(bias_sums, self.variation.region.scores)
+        of_bias = (0, 0, 0) if bias_sums is None else place_of(bias_sums, self.variation.region.scores)
         loops.differentiate(
             *self.arrays, self.places[share], np.array(self.starts), *self.lse_and_delta, *self.factors, items,
             table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
+            self.n_together,
         )  # fmt: skip
         if table.ends:
             advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))
@@ -374,15 +362,6 @@ class Call:
             for rows in part.blocks:
                 block = slice(rows.start, rows.stop)
                 self.dq[(*batch, head, block)] = dq[block]
-
-
-def _place_of(sums: Array, scores: Scores | None) -> tuple[int, int, int]:
-    """Return the address of `sums` for the first query and key, and its strides in bytes between queries and keys."""
-    address = sums.__array_interface__["data"][0]
-    row, item = (stride if n > 1 else 0 for n, stride in zip(sums.shape, sums.strides, strict=True))
-    if scores is not None and isinstance(scores.bias, Relative):
-        return address + (scores.n_queries - 1) * item, -item, item
-    return address, row, item
 
 
 def _with_last(steps: Iterable[Tables]) -> Iterator[tuple[Tables, bool]]:

@@ -13,8 +13,9 @@ from math import prod
 import numpy as np
 
 from cqs.backend.threads import Workspace, compute_threads
+from cqs.backward.items import BIAS, BLOCKS, Part, items_of
 from cqs.backward.kernel import QueryRows
-from cqs.backward.numba import BIAS, BLOCKS, MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, Part, is_supported, items_of
+from cqs.backward.numba import MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, is_supported
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba.heads import Index, Variation
@@ -41,6 +42,7 @@ def differentiate_short_heads(
     threads: int,
     block_bytes: int,
     bias_sums: Array | None,
+    n_together: int,
 ) -> Array | None:
     """Compute what `cqs.backward.per_head.differentiate_per_head` computes, given the first head of each batch entry.
 
@@ -50,7 +52,7 @@ def differentiate_short_heads(
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
     variation = Variation(region, entries, rows.q.shape[-3])
-    heads = _ShortHeads(Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums))
+    heads = _ShortHeads(Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together))
     return heads.computed(threads) if heads.are_short else None
 
 

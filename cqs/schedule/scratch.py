@@ -171,7 +171,7 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
         Bytes of a number: 4 or 8.
     """
     wide = sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in (width, value_width))
-    tiles, lanes = 3 * TILE_KEYS * PANEL, 2 * BACKWARD_LANES + 3 * PANEL
+    tiles, lanes = TILE_KEYS * (3 * PANEL + LONGEST_VECTOR), 2 * BACKWARD_LANES + 3 * PANEL
     of_changes = PANEL * (1 + TILE_KEYS) + LONGEST_VECTOR**2
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
     of_keys = (MOST_NUMBA_KEYS + n_keys) * wide + -(-n_keys // PAGE_KEYS)

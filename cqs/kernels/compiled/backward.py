@@ -11,18 +11,32 @@ import numpy as np
 from numba import boolean, int32, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.scratch import LONGEST_VECTOR, PANEL, TILE_KEYS
 
 from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .decorators import compiled, inlined, linked
+from .dots import are_few
 from .functions import LIFT
-from .hiding import Flags, Keys, clear_hidden, hidden_where, seen_where
+from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
 from .number import ITEM, REAL, as_real
-from .reading import COPIED, ROW, address_of, locate, pack_queries, padded, pitch, read, readable, write
+from .reading import (
+    COPIED,
+    IN_PLACE,
+    ROW,
+    address_of,
+    copy_queries,
+    copy_rows,
+    locate,
+    padded,
+    pitch,
+    read,
+    readable,
+    write,
+)
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
-from .tiles import fill, fold
+from .tiles import fill, fold, transpose_all
 from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
@@ -35,9 +49,9 @@ _LOWER = as_real(2.0**-LIFT)
 def room_sizes(n_lanes, n_keys, width, value_width):
     """Return the sizes of the buffers that `differentiate` needs, in numbers.
 
-    The buffers hold panels of queries and of output gradients, both of these row by row, three tiles, keys, values,
-    sums (of recent keys, and in the second half of earlier keys), log-sum-exps and deltas, temporary values of a
-    panel's lanes, and temporary values of `change_scores`. For the forward pass, see
+    The buffers hold panels of queries and of output gradients, both of these row by row, three tiles and the rows of
+    `score_few`, keys, values, sums (of recent keys, and in the second half of earlier keys), log-sum-exps and deltas,
+    temporary values of a panel's lanes, and temporary values of `change_scores`. For the forward pass, see
     `cqs.kernels.compiled.loops._room_sizes`.
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, padded(width), padded(value_width)
@@ -46,7 +60,7 @@ def room_sizes(n_lanes, n_keys, width, value_width):
     return (
         *of_lanes,
         *of_lanes,
-        3 * TILE_KEYS * PANEL,
+        TILE_KEYS * (3 * PANEL + LONGEST_VECTOR),
         *of_keys,
         2 * of_lanes[0],
         2 * in_panels,
@@ -71,9 +85,10 @@ class Block(NamedTuple):
     lse: int
     delta: int
     tokens: int  # token numbers of the rows
+    dots: int  # see `BackwardPanel`
 
 
-_BLOCK, _OF_ROWS = types.NamedUniTuple(int64, 13, Block), types.Array(REAL, 2, "C", readonly=True)
+_BLOCK, _OF_ROWS = types.NamedUniTuple(int64, 14, Block), types.Array(REAL, 2, "C", readonly=True)
 
 
 @compiled(PANEL_TYPE(_BLOCK, int64))
@@ -84,16 +99,8 @@ def _panel(block, n):
     return BackwardPanel(
         block.queries + wide, block.douts + value_wide, block.q_rows + wide, block.dout_rows + value_wide, block.depth,
         block.value_depth, block.n_rows, lane, min(block.n_wide, block.n_lanes - lane), block.dq + wide,
-        block.lse + row, block.delta + row, block.tokens,
+        block.lse + row, block.delta + row, block.tokens, block.dots,
     )  # fmt: skip
-
-
-@compiled(void(int64, int64, int64, int64))
-def _clear_lane(rows, columns, width, j):
-    """Set the numbers of a lane to 0, in both of their copies."""
-    fill(rows + j * padded(width) * ITEM, padded(width), _ZERO)
-    for e in range(width):
-        write(_ZERO, columns + e * ROW + j * ITEM)
 
 
 @linked(void(PANEL_TYPE, int64, int64, int64, int64, int64))
@@ -110,16 +117,23 @@ def _note_rows(panel, lse, delta, head, first_row, head_bytes):
         write(_INFINITE if level == -_INFINITE else level, panel.lse + j * ITEM)
         write(read(delta + place, _ZERO) if is_lane and level != -_INFINITE else _ZERO, panel.delta + j * ITEM)
         if level == -_INFINITE:
-            _clear_lane(panel.q_rows, panel.queries, panel.depth, j)
-            _clear_lane(panel.dout_rows, panel.douts, panel.value_depth, j)
+            for rows, width in (panel.q_rows, padded(panel.depth)), (panel.dout_rows, padded(panel.value_depth)):
+                fill(rows + j * width * ITEM, width, _ZERO)
         r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
 
 
-@compiled(void(int64, int64, REAL))
-def _multiply_all(numbers, n, factor):
-    """Multiply n numbers by a factor, in place; n is a multiple of `LANES`."""
-    for place in range(numbers, numbers + n * ITEM, VECTOR_BYTES):
-        store(load(place) * spread(factor), place)
+@linked(void(PANEL_TYPE, int64, int64, REAL, int64))
+def _arrange(panel, rows, width, factor, target):
+    """Copy the rows of all lanes, times a factor, to the layout in which they are multiplied by keys or values."""
+    n_lanes, row = panel.n_lanes, width * ITEM
+    if panel.dots != 0:
+        copy_rows(rows, row, n_lanes, width, target, row)
+    else:
+        fill(rows + n_lanes * row, (padded(n_lanes) - n_lanes) * width, _ZERO)
+        transpose_all(rows, row, n_lanes, width, target, ROW)
+    if factor != _ONE:
+        for place in range(target, target + (n_lanes if panel.dots != 0 else PANEL) * row, VECTOR_BYTES):
+            store(load(place) * spread(factor), place)
 
 
 @linked(void(_BLOCK, int64[:, ::1], int64[:, ::1], _OF_ROWS, _OF_ROWS, int64, int64, int64, REAL))
@@ -129,11 +143,13 @@ def _pack(block, queries, douts, lse, delta, batch, head, first_row, query_facto
     for n in range(-(-block.n_lanes // PANEL)):
         panel = _panel(block, n)
         lane, n_lanes = panel.lane, panel.n_lanes
-        pack_queries(queries, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.q_rows, panel.queries)
-        pack_queries(douts, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.dout_rows, panel.douts)
+        copy_queries(queries, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.q_rows)
+        copy_queries(douts, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.dout_rows)
         _note_rows(panel, address_of(lse), address_of(delta), first_head, first_row, lse.shape[1] * ITEM)
-        if query_factor != _ONE:
-            _multiply_all(panel.queries, panel.depth * PANEL, query_factor)
+        _arrange(panel, panel.q_rows, padded(panel.depth), query_factor, panel.queries)
+        _arrange(panel, panel.dout_rows, padded(panel.value_depth), _ONE, panel.douts)
+    if block.dots != 0:  # for the lanes that fill the last vector
+        fill(block.dots, padded(block.n_lanes) * TILE_KEYS, _ZERO)
 
 
 @linked(void(_BLOCK, int64, REAL[:, :, ::1], int64, int64, REAL, REAL))
@@ -150,10 +166,12 @@ def _write_queries(block, sums, dq, head, first_row, first, second):
 
 
 @inlined
-def _copy_keys(k_rows, v_rows, keys, values, width, value_width, hidden_at, key):
-    """Copy keys and values as `readable` does, and clear those that are hidden from all rows."""
+def _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key):
+    """Return `readable` of keys and values. Those that are hidden from all rows are cleared, in a copy."""
+    width, value_width, flags = padded(block.depth), padded(block.value_depth), hidden_at + key if hidden_at != 0 else 0
+    if block.dots != 0 and not is_any_hidden(flags, k_rows.n):
+        return readable(k_rows, keys, width, IN_PLACE), readable(v_rows, values, value_width, IN_PLACE)
     k, v = readable(k_rows, keys, width, COPIED), readable(v_rows, values, value_width, COPIED)
-    flags = hidden_at + key if hidden_at != 0 else 0
     clear_hidden(k[0], k[1], width, flags, k_rows.n)
     clear_hidden(v[0], v[1], value_width, flags, v_rows.n)
     return k, v
@@ -168,13 +186,13 @@ _ROOM = types.UniTuple(REAL[::1], 11)
         REAL, REAL, REAL, int64[:, ::1], int64[:, ::1], int64[:, ::1], int32[::1],
         boolean[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
         types.UniTuple(REAL[::1], 3), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
-        types.UniTuple(int64, 3), REAL[::1],
+        types.UniTuple(int64, 3), REAL[::1], int64,
     )
 )  # fmt: skip
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
     hidden, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
-    head_sums,
+    head_sums, n_together,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
 
@@ -219,6 +237,8 @@ def differentiate(
     head_sums : REAL
         Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
         to the item's part of the gradient if the item is fit.
+    n_together : int
+        Heads in a block of the forward pass, if that has more than an item. Scores are added up in the same order.
     """
     begins, ends, opens, closes = when
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
@@ -245,6 +265,7 @@ def differentiate(
                 n_rows, n_lanes, padded(-(-n_lanes // n_panels)), depth, value_depth, address_of(room[0]),
                 address_of(room[1]), address_of(room[2]), address_of(room[3]), dq_sums, levels,
                 levels + room[8].size // 2 * ITEM, address_of(tokens) + first_row * tokens.itemsize,
+                tiles + 3 * TILE_KEYS * ROW if are_few(max(n_lanes, n_together * n_rows), depth) else 0,
             )  # fmt: skip
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:
@@ -257,7 +278,7 @@ def differentiate(
                 for key in range(0, n_in_piece, most_keys):
                     n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
                     k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
-                    k, v = _copy_keys(k_rows, v_rows, keys, values, width, value_width, hidden_at, key)
+                    k, v = _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
                     open_keys(key_sums, place, place + n_here)
                     dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM

@@ -10,13 +10,15 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
+from .dots import SCORE_ROW, score_few
 from .functions import lifted_exp2, tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
-from .number import ITEM, REAL, ROUNDED, as_real
-from .products import multiply
+from .number import ITEM, OWN_KIND, REAL, ROUNDED, as_real
+from .products import multiply, multiply_ahead
 from .reading import ROW, TOKEN_BYTES, padded
 from .rounding import round_as_before, round_small_to_zero
 from .scores import change_scores
+from .tiles import transpose_all
 from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
@@ -43,9 +45,10 @@ class BackwardPanel(NamedTuple):
     lse: int  # address of log-sum-exps, `(64,)`
     delta: int  # address, `(64,)`
     tokens: int  # address of the token numbers of the block's rows
+    dots: int  # 0, or the address of the rows for `score_few`; then `queries` and `douts` are rows, too
 
 
-PANEL_TYPE = types.NamedUniTuple(int64, 13, BackwardPanel)
+PANEL_TYPE = types.NamedUniTuple(int64, 14, BackwardPanel)
 
 
 @compiled(void(int64, int64, int64, int64, REAL, REAL))
@@ -109,6 +112,16 @@ def _bend(dtile, slopes, n_keys, n_vectors):
             store(load(dtile + place) * load(slopes + place), dtile + place)
 
 
+@linked(void(PANEL_TYPE, *[int64] * 6, types.UniTuple(int64, 2)))
+def _products(panel, rows, row_bytes, n, lanes, depth, tile, ahead):
+    """Write the products of n keys or values with the lanes to a tile. Few lanes prefetch `ahead` meanwhile."""
+    if panel.dots == 0:
+        multiply(rows, row_bytes, ITEM, lanes, ROW, tile, ROW, n, -(-panel.n_lanes // LANES), depth, False)
+        return
+    score_few(rows, row_bytes, OWN_KIND, n, lanes, panel.n_lanes, padded(depth), panel.dots, ahead)
+    transpose_all(panel.dots, SCORE_ROW, panel.n_lanes, n, tile, ROW)
+
+
 @inlined
 def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     """Add the contribution of a panel and some keys to the gradients of both.
@@ -147,7 +160,8 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         if n <= 0 or are_hidden(flags, n):
             continue
         k, v = keys.k + n_before * keys.k_row, keys.v + n_before * keys.v_row
-        multiply(k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False)
+        dk_here, dv_here = dk + n_before * row, dv + n_before * value_row
+        _products(panel, k, keys.k_row, n, panel.queries, panel.depth, tile, (v, n * value_row))
         if is_bent:
             _cap(tile, slopes, n, n_vectors, change.factor, change.cap)
         if change.is_made:
@@ -156,7 +170,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         rounding = round_small_to_zero()
         _weigh(tile, n, n_vectors, _ONE if change.is_made else factor, panel.lse)
         round_as_before(rounding)
-        multiply(v, keys.v_row, ITEM, panel.douts, ROW, dtile, ROW, n, n_vectors, panel.value_depth, False)
+        _products(panel, v, keys.v_row, n, panel.douts, panel.value_depth, dtile, (dv_here, n * value_row))
         is_added = bias.place != 0
         _softmax_backward(tile, dtile, slopes, n, n_vectors, panel.delta, is_bent and not is_added)
         if is_added:
@@ -169,9 +183,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
             if is_bent:
                 _bend(dtile, slopes, n, n_vectors)
         n_wide, n_value_wide = padded(panel.depth) // LANES, padded(panel.value_depth) // LANES
-        multiply(
-            tile, ROW, ITEM, panel.dout_rows, value_row, dv + n_before * value_row, value_row, n, n_value_wide, n_lanes,
-            True,
-        )  # fmt: skip
-        multiply(dtile, ROW, ITEM, panel.q_rows, row, dk + n_before * row, row, n, n_wide, n_lanes, True)
-        multiply(dtile, ITEM, ROW, k, keys.k_row, panel.dq, row, n_lanes, n_wide, n, True)
+        ahead = dk_here, n * row if panel.dots != 0 else 0
+        multiply_ahead(dtile, ITEM, ROW, k, keys.k_row, panel.dq, row, n_lanes, n_wide, n, True, OWN_KIND, ahead)
+        multiply(tile, ROW, ITEM, panel.dout_rows, value_row, dv_here, value_row, n, n_value_wide, n_lanes, True)
+        multiply(dtile, ROW, ITEM, panel.q_rows, row, dk_here, row, n, n_wide, n_lanes, True)

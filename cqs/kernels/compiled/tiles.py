@@ -55,7 +55,7 @@ from .vectors import (
     where_less,
 )
 
-__all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
+__all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "transpose_all", "weigh"]
 
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
@@ -159,7 +159,7 @@ def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
 
 
 @linked(void(*[int64] * 6))
-def _transpose_all(source, source_row, n_rows, n_columns, target, target_row):
+def transpose_all(source, source_row, n_rows, n_columns, target, target_row):
     """Transpose a matrix, in whole squares of `LANES` rows."""
     for i in range(0, n_rows, LANES):
         for j in range(0, n_columns, LANES):
@@ -175,11 +175,11 @@ def _change_and_hide_rows(panel, keys, key, n, seen, change, room):
         change_row(change, room.rows + j * SCORE_ROW, n, key_token, token, j // n_rows, room.noted)
     first, stop = change.first_hash, change.end_hash
     if first < stop or hides_any(key, n, keys, seen):
-        _transpose_all(room.rows, SCORE_ROW, n_lanes, n, tile, ROW)
+        transpose_all(room.rows, SCORE_ROW, n_lanes, n, tile, ROW)
         if first < stop:
             hide_at_random(change.state, first, stop, tile, n, key_token, panel.tokens, n_rows, 0, n_lanes, room.noted)
         hide(tile, key, n, keys, seen, n_rows, 0, n_lanes, room.between)
-        _transpose_all(tile, ROW, n, n_lanes, room.rows, SCORE_ROW)
+        transpose_all(tile, ROW, n, n_lanes, room.rows, SCORE_ROW)
 
 
 @compiled(void(int64, int64, REAL))
