@@ -116,9 +116,10 @@ def assert_exact(
     float64 result is infinite or NaN, the output must be the same. So if the weight of an infinite value vanishes in
     float32, which gives NaN, the output is refused. For float64 inputs, the comparison uses numbers with 64 significant
     bits instead of float64: the long double of x86, or the same precision in software, as on Windows and on ARM. A
-    `score_mod` gets scores in float64 if it needs tensors or, in software, anything but arithmetic, comparisons,
-    `where`, `clip`, `exp`, `log`, `tanh` and `cosh`. If such a function adds large numbers, a correct float64 result
-    may fail. If the bias of one row cancels products in the millions, errors in other rows may go unnoticed.
+    `score_mod` that cannot take such numbers gets float64: one of PyTorch or JAX or, in software, one that needs more
+    than `+ - * /`, comparisons, and NumPy's `where`, `minimum`, `maximum`, `exp`, `log` and `tanh`. If it adds large
+    numbers, a correct float64 result may then fail. If the bias of one row cancels products in the millions, errors in
+    other rows may go unnoticed.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(

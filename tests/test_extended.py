@@ -92,7 +92,7 @@ def test_each_element_of_a_product_is_as_accurate_as_its_terms(spread: float) ->
 
 def test_errors_do_not_add_up_in_long_sums() -> None:
     third = Extended(1) / 3
-    x = np.broadcast_to(third, (1, 100_000))
+    x = third * np.ones((1, 100_000))
     for found, term in (x.sum(-1), fractions(third)), (x @ x.mT, fractions(third) ** 2):
         assert abs(fractions(found).item() / (100_000 * term) - 1) <= 16 * EPS
 

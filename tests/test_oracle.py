@@ -272,3 +272,12 @@ def test_arithmetic_in_long_double_is_that_of_numpy(shift: float) -> None:
     with np.errstate(all="ignore"):
         np.testing.assert_array_equal(matmul(a, b), a @ b)
         np.testing.assert_array_equal(shifted_exp(a, a[..., 1:2], shifts), np.exp(a - a[..., 1:2] - shifts))
+
+
+def test_float64_is_checked_with_a_function_of_tensors() -> None:
+    torch = pytest.importorskip("torch")
+    table = torch.arange(9 * 13).reshape(9, 13).cos().bfloat16()
+    for score_mod in lambda s, b, h, i, j: torch.tanh(s), lambda s, b, h, i, j: table[i, j]:
+        out = cqs.attention(*arrays(), score_mod=score_mod)
+        assert_exact(out, *arrays(), score_mod=score_mod)
+        assert not verify_rows(out * (1 + 1e-13), *arrays(), score_mod=score_mod).passed

@@ -14,7 +14,7 @@ from cqs.verify import verify_gradients
 ABSORBING: dict[str, dict[str, Any]] = {  # changes that are much larger than the products
     "ALiBi": {"bias": ALiBi((0.7,))},
     "array": {"bias": np.random.default_rng(1).normal(-60, 1, (90, 2))},
-    "function": {"score_mod": lambda scores, b, h, q_idx, k_idx: scores - 0.7 * (q_idx - k_idx)},
+    "function": {"score_mod": lambda scores, b, h, q_idx, k_idx: scores - 0.7 * (q_idx - k_idx).astype(scores.dtype)},
     "sinks": {"bias": ALiBi((0.7,)), "sink_logits": np.ones(1), "softcap": 30.0},
 }
 
@@ -69,6 +69,20 @@ def test_a_function_that_needs_real_arrays_gets_them_and_may_raise() -> None:
     assert_exact(cqs.attention(*inputs(), **options), *inputs(), **options)
     with pytest.raises(ZeroDivisionError):
         reference_attention(*inputs(), score_mod=lambda scores, b, h, q_idx, k_idx: scores + 1 / int(h))
+
+
+def doubled_in_place(scores: Any, *_: Any) -> Any:
+    for row in scores:
+        row *= 2
+    return scores
+
+
+@pytest.mark.parametrize("score_mod", [doubled_in_place, lambda x, *_: x * (1 + isinstance(x, np.ndarray))])
+def test_a_function_that_does_something_else_in_software_excuses_nothing(score_mod: Any) -> None:
+    out = cqs.attention(*inputs(), scale=1.0)
+    assert_exact(out, *inputs(), score_mod=score_mod)
+    with pytest.raises(AssertionError, match="out is off"):
+        assert_exact(out * (1 + 1e-14), *inputs(), score_mod=score_mod)
 
 
 @pytest.mark.parametrize("bias", [-1e4, -1e9, -1e15, -1e17, -1e30, np.finfo(np.float64).min])

@@ -1,20 +1,22 @@
 """The changes of scores, as their formulas say."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Self
 
 import numpy as np
 
-from cqs.oracle.arithmetic import cast_like
+from cqs.oracle.arithmetic import cast_like, n_bytes_each
 from cqs.oracle.extended import Extended
 from cqs.oracle.forward import as_numpy
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
+from cqs.scores.score_mod import of_head
 from cqs.types import Floats, Integers
 
 __all__ = ["ScoreFormula"]
+
+_ROUNDING = 4 * 2.0**-52  # relative error of a few operations in float64
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -73,11 +75,23 @@ class ScoreFormula:
         score_mod = self.score_mod
 
         def called(given: Floats) -> Floats:
-            new = score_mod(given.copy(), b, head[-1], q_idx.copy(), keys.copy())
-            return np.broadcast_to(cast_like(new, scores), scores.shape)
+            arguments = given.copy(), q_idx.copy(), keys.copy()
+            if isinstance(given, Extended):
+                return cast_like(score_mod(arguments[0], b, head[-1], *arguments[1:]), scores)
+            return cast_like(of_head(score_mod, b, head[-1], *arguments), scores)
 
-        if not isinstance(scores, Extended):
-            return called(scores)
-        with suppress(Exception):  # it needs real arrays; any other error is raised again
-            return called(scores)
-        return called(scores.astype(np.float64))
+        return _beyond_float64(called, scores) if n_bytes_each(scores) > 8 else called(scores)
+
+
+def _beyond_float64(function: Callable[[Floats], Floats], scores: Floats) -> Floats:
+    """Apply a caller's function to scores with 64 significant bits if it can take them, and else in float64."""
+    try:
+        wide = function(scores)
+    except Exception:  # as from PyTorch and JAX; an error that has another cause is raised again
+        return function(scores.astype(np.float64))
+    if not isinstance(scores, Extended):
+        return wide
+    # The function may do something else with what is no real array, and a wrong reference would excuse any error.
+    rounded = function(scores.astype(np.float64))
+    is_near = abs(wide - rounded) < _ROUNDING * (abs(rounded) + abs(scores))
+    return np.where(is_near, wide, rounded)

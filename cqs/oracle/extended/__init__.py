@@ -1,7 +1,7 @@
-"""Extended precision in software, for the reference of float64 results on Windows and on Apple's processors.
+"""Extended precision in software, for the reference of float64 results where NumPy lacks the long double of x86.
 
-NumPy's long double is only float64 there. `Extended` has the 64 significant bits of the long double of x86, and at
-least its range, so that results are judged alike on all systems.
+That is so on Windows, on ARM and in browsers. `Extended` has the same 64 significant bits, and at least the same range,
+so that results are judged alike on all systems.
 """
 
 from cqs.oracle.extended.array import Extended

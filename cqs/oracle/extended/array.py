@@ -36,9 +36,9 @@ _UFUNCS: dict[np.ufunc, Callable[..., Any]] = {
 
 
 class Extended(NDArrayOperatorsMixin):
-    """Numbers with 64 significant bits. Other operands are converted; what is not supported raises an error.
+    """Numbers with 64 significant bits. Other operands are converted; unknown operations raise an error.
 
-    Nothing is written to the arrays of the parts, so that `x += y` changes no view of `x`.
+    Unlike in NumPy, there are no views: `x += y` changes only the object `x`. Zeros may lose their sign.
 
     >>> float(Extended(1.0) + 2.0**-60 - 1) == 2.0**-60
     True
@@ -48,6 +48,7 @@ class Extended(NDArrayOperatorsMixin):
 
     __slots__ = ("parts",)
     parts: Parts
+    dtype = np.dtype(np.float64)  # for a `score_mod` that converts other operands
 
     def __init__(self, x: Any) -> None:
         self.parts = x if isinstance(x, Parts) else x.parts if isinstance(x, Extended) else parts.parts_of(x)
@@ -68,8 +69,6 @@ class Extended(NDArrayOperatorsMixin):
                 return Extended(parts.where(condition, Extended(a).parts, Extended(b).parts))
             case np.clip, (x, least, most) if least is not None and most is not None and not options:
                 return np.minimum(np.maximum(x, least), most)
-            case np.broadcast_to, (_, shape):
-                return self._arranged(lambda part: np.broadcast_to(part, shape))
             case np.full_like, (_, value) if not options:
                 return Extended(np.full(self.shape, value))
             case np.stack | np.concatenate, (arrays,):
@@ -79,6 +78,9 @@ class Extended(NDArrayOperatorsMixin):
 
     def __array__(self, *_: Any, **__: Any) -> NoReturn:
         raise TypeError("NumPy would round these numbers; use `astype` for that")
+
+    def __array_namespace__(self, **_: Any) -> Any:
+        return np
 
     def __float__(self) -> float:
         return float(self.astype(np.float64))

@@ -1,4 +1,4 @@
-"""Elementary functions in extended precision, with errors of a few units in the last of 64 bits.
+"""Elementary functions in extended precision, with errors of a few units in the last of 64 bits; but see `log`.
 
 A table has the function at a point nearby. The correction is so small that float64 is enough for it.
 """
@@ -29,7 +29,7 @@ __all__ = ["cosh", "exp", "log", "tanh"]
 
 _ONE = parts_of(1)
 _EXP_STEPS = 4096  # entries of the table for each factor of 2
-_EXP_RANGE = -11399.5, 11356.5  # beyond it, the long double of x86 gives 0 and infinity
+_EXP_RANGE = -11399.5, 11356.5  # about that of the long double of x86; beyond it, 0 and infinity
 _TANH_STEPS, _TANH_END = 64, 24  # entries for each unit, and where the function has become 1
 # Terms of ln(2). The first two have 24 bits, so that their multiples are exact.
 _LN2 = tuple(map(float.fromhex, ("0x1.62e43p-1", "-0x1.05c61p-29", "-0x1.950d871319ffp-54")))
