@@ -14,7 +14,8 @@ from cqs.verify import verify_gradients
 ABSORBING: dict[str, dict[str, Any]] = {  # changes that are much larger than the products
     "ALiBi": {"bias": ALiBi((0.7,))},
     "array": {"bias": np.random.default_rng(1).normal(-60, 1, (90, 2))},
-    "function": {"score_mod": lambda scores, b, h, q_idx, k_idx: scores - 0.7 * (q_idx - k_idx).astype(scores.dtype)},
+    "function": {"score_mod": lambda scores, b, h, q_idx, k_idx: scores - 0.7 * (q_idx - k_idx)},
+    "function that converts": {"score_mod": lambda scores, b, h, i, j: scores - 0.75 * (i - j).astype(scores.dtype)},
     "sinks": {"bias": ALiBi((0.7,)), "sink_logits": np.ones(1), "softcap": 30.0},
 }
 

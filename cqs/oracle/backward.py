@@ -311,7 +311,7 @@ def _summed(dscores: Floats, shape: tuple[int, ...], is_relative: bool) -> Float
     terms: Floats = dscores.reshape(*batch, G * shared, T, S)
     if is_relative:
         terms = np.stack([terms.trace(n, -2, -1) for n in range(1 - T, S)], axis=-1)
-    shape = (*[1] * (len(terms.shape) - len(shape)), *shape)
+    shape = (*[1] * (terms.ndim - len(shape)), *shape)
     summed: Floats = terms.sum(tuple(i for i, n in enumerate(shape) if n == 1), keepdims=True)
     return summed
 

@@ -75,10 +75,7 @@ class ScoreFormula:
         score_mod = self.score_mod
 
         def called(given: Floats) -> Floats:
-            arguments = given.copy(), q_idx.copy(), keys.copy()
-            if isinstance(given, Extended):
-                return cast_like(score_mod(arguments[0], b, head[-1], *arguments[1:]), scores)
-            return cast_like(of_head(score_mod, b, head[-1], *arguments), scores)
+            return cast_like(of_head(score_mod, b, head[-1], given.copy(), q_idx.copy(), keys.copy()), scores)
 
         return _beyond_float64(called, scores) if n_bytes_each(scores) > 8 else called(scores)
 

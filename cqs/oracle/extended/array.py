@@ -97,6 +97,11 @@ class Extended(NDArrayOperatorsMixin):
         return tuple(self.parts.high.shape)
 
     @property
+    def ndim(self) -> int:
+        """The number of axes."""
+        return len(self.shape)
+
+    @property
     def mT(self) -> "Extended":  # noqa: N802
         """The array with its last two axes swapped."""
         return self._arranged(np.matrix_transpose)
