@@ -15,6 +15,7 @@ from cqs.schedule.scratch import (
     backward_table_bytes,
     blockwise_block,
     mask_bytes,
+    shared_table_bytes,
 )
 from cqs.schedule.settings import block_steps, largest_block
 from cqs.second_pass.budget import SLOWDOWNS
@@ -59,6 +60,7 @@ class BackwardCandidate(GradientCandidate):
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
         shares = self._of_kernel_calls(call, keys, rows * p.width) * a
         task, whole = read + self._of_rows_and_heads(call, rows) + shares, self.gradient_bytes
+        task += shared_table_bytes(p.mask, call, self.grain.block_bytes) if self._is_compiled else 0
         if self.has_rest:  # gradients of the output are copied to be scaled
             task, whole = task + rows * p.value_width * a, whole + BYTES_PER_ROW * prod(p.lse_shape)
         return whole + self._bytes_of_run(sizes, result, task, self._scratch_bytes(call) + beside * a)

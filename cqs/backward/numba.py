@@ -8,10 +8,8 @@ work on one block is in `cqs.kernels.compiled.backward`.
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from math import prod
-from typing import cast
 
 import numpy as np
 
@@ -20,6 +18,7 @@ from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_st
 from cqs.backward.heads import differentiate_heads, rows_of_head
 from cqs.backward.items import BLOCKS, Part, items_of, place_of
 from cqs.backward.kernel import QueryRows, differentiate
+from cqs.backward.shared_tables import SharedTables
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import grouped_rows, row_blocks
@@ -39,6 +38,7 @@ from cqs.schedule.scratch import (
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
     backward_table_bytes,
+    shared_table_bytes,
 )
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Booleans, Integers
@@ -70,7 +70,7 @@ def differentiate_compiled(
     Array code computes what the loops do not support: changes of scores that `is_compiled` rejects, heads of width 0,
     scales that are 0, very small or very large, and rows whose gradients are not finite. Beyond the result, each thread
     holds the gradients of the keys of one head and about 2 MiB. With fewer than four key heads, there are also the sums
-    of up to three more shares. For `n_together`, see `Call`.
+    of up to three more shares. Heads share up to `shared_table_bytes` of tables. For `n_together`, see `Call`.
     """
     if not is_supported(rows, scale, region):
         return differentiate_heads(
@@ -91,8 +91,8 @@ def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
 class Call:
     """The arguments of one call.
 
-    If heads are computed one by one that shared blocks in the forward pass, `n_together` is their number. The order in
-    which a score is added up depends on the size of its block, and huge scores must have the same bits in both passes.
+    `n_together` is the number of query heads that shared a block in the forward pass, or 1 if they do here as well. The
+    order in which a score is added up depends on the size of its block, and huge scores must be equal in both passes.
     """
 
     rows: QueryRows
@@ -118,7 +118,7 @@ class Call:
 
     def prepare(self) -> None:
         """Make what all threads use, before they do."""
-        _ = self.dq, self.places, self.arrays, self.lse_and_delta, self.changes, self.tables
+        _ = self.dq, self.places, self.arrays, self.lse_and_delta, self.changes, self.shared_tables
 
     @property
     def dtype(self) -> str:
@@ -204,6 +204,12 @@ class Call:
         region, n_pairs = self.variation.tabled, self.shape.n_queries * self.shape.n_keys
         return BlockTables(region, sizes, most_keys, backward_table_bytes(region.mask, n_pairs, self.block_bytes))
 
+    @lazy_property
+    def shared_tables(self) -> SharedTables:
+        """The same tables, which are kept for other heads if there are any."""
+        most_bytes = shared_table_bytes(self.tables.region.mask, self.shape, self.block_bytes)
+        return SharedTables(self.tables, most_bytes if self.heads[..., 0].size > 1 else 0)
+
     @property
     def _work_of_a_key(self) -> int:
         """Multiplications per key, for all lanes of a block."""
@@ -245,34 +251,18 @@ class Call:
 
     def _run_part(self, part: Part, work: Workspace) -> None:
         """Compute a part in steps that are each limited to the work between two checks whether to stop."""
-        only, most_keys = self._only_table(part.blocks), self.tables.most_keys
-        if only is not None and only.n_keys.sum() * len(part.heads) <= most_keys:  # all heads at once
-            self._run_steps(part, part.heads, [only], work)
-            return
+        most_keys = self.tables.most_keys
         for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
-            tables = self._tables_of(part.blocks) if only is None else [only]
+            tables = self.shared_tables.of(part.blocks)
+            first = next(tables)
+            is_all = first.ends and len(first.blocks) == len(part.blocks)
+            if is_all and first.n_keys.sum() * len(part.heads) <= most_keys:  # a single step for all heads
+                self._run_steps(part, part.heads[n:], [first], work)
+                return
+            tables = itertools.chain(iter([first]), () if is_all else tables)
+            del first  # not to be held beside later tables
             steps = (step for table in tables for step in table.split(most_keys))
             self._run_steps(part, part.heads[n : n + 1], steps, work)
-
-    @lazy_property
-    def _last_table(self) -> dict[tuple[range, ...], Tables | None]:
-        """Holds the last answer of `_only_table`, which the parts of other heads ask for again."""
-        return {}
-
-    def _only_table(self, blocks: Sequence[range]) -> Tables | None:
-        """Return the table of some blocks, or None if they need several. Threads share tables, and only read them."""
-        key = tuple(blocks)
-        with suppress(KeyError):
-            return self._last_table[key]
-        self._last_table.clear()
-        first = next(self.tables.of(blocks))
-        is_all = not isinstance(first, range) and len(first.blocks) == len(blocks)
-        table = self._last_table[key] = cast(Tables, first) if is_all else None
-        return table
-
-    def _tables_of(self, blocks: Sequence[range]) -> Iterator[Tables]:
-        for table in self.tables.of(blocks):
-            yield from self.tables.steps(table) if isinstance(table, range) else [table]
 
     def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> None:
         """Compute some heads of a part, step by step."""

@@ -52,6 +52,7 @@ def differentiate_per_head(
         region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     if kernel is differentiate_compiled:
+        # the forward pass joins few rows of heads that differ only in their biases; see `CallCut.heads`
         n_together = rows.q.shape[-3] // chunks[0].k.shape[-3] if prod(region.mask.lead[-1:]) == 1 else 1
         kernel = partial(differentiate_compiled, n_together=n_together)
         together = differentiate_short_heads(

@@ -45,6 +45,7 @@ __all__ = [
     "numpy_unit",
     "pairs_at_once",
     "scratch_bytes",
+    "shared_table_bytes",
 ]
 
 MOST_BLOCK_ROWS, _MOST_COLUMNS, _LEAST_MASKED_ROWS = 512, 4096, 128
@@ -76,6 +77,7 @@ _EDGE_BYTES, _RUN_BYTES = 200, 400  # for an edge of a mask, in segments and tab
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 SCATTERED_PAIRS = 1 << 15  # pairs that are evaluated at a time if rows see different blocks of a block-sparse mask
 _IRREGULAR_TABLE = 128 << 10  # bytes; smaller tables of flags or of blocks take longer to make than to compute
+_SPAN_ROW_BYTES = 32  # in tables, for a row that sees a single span of keys
 _VECTORS = 20  # temporary numbers per row: sums, maxima, divisors, their logarithms, and merging
 _VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the NumPy kernel gives it a quarter of them
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
@@ -152,6 +154,14 @@ def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:
     # if the mask of a head is irregular, so is that of the problem
     is_irregular = mask.query_step > 0 or not mask.has_edges or mask.most_spans > FEW_SPANS
     return max(block_bytes // BACKWARD_TABLES, min(n_pairs // 8, _IRREGULAR_TABLE) if is_irregular else 0)
+
+
+def shared_table_bytes(mask: Mask, call: CallShape, block_bytes: int) -> int:
+    """Return the most bytes of tables that the compiled backward pass keeps for other heads: up to half of dq."""
+    if mask.hides_nothing or call.n_heads == 1 or block_bytes < BLOCK_BYTES:
+        return 0
+    of_row = _SPAN_ROW_BYTES + (0 if mask.most_spans == 1 else call.n_keys)  # enough for a flag of each pair
+    return call.n_queries * min(call.batch * of_row, call.n_heads * call.width * call.itemsize // 2)
 
 
 def _most_lanes(call: CallShape, block_bytes: int) -> int:

@@ -238,7 +238,7 @@ def differentiate(
         Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
         to the item's part of the gradient if the item is fit.
     n_together : int
-        Heads in a block of the forward pass, if that has more than an item. Scores are added up in the same order.
+        Query heads that shared a block in the forward pass, or 1 if they share an item. It decides on `are_few`.
     """
     begins, ends, opens, closes = when
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])

@@ -183,7 +183,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
             if is_bent:
                 _bend(dtile, slopes, n, n_vectors)
         n_wide, n_value_wide = padded(panel.depth) // LANES, padded(panel.value_depth) // LANES
-        ahead = dk_here, n * row if panel.dots != 0 else 0
+        ahead = dk_here, (n * row if panel.dots != 0 else 0)
         multiply_ahead(dtile, ITEM, ROW, k, keys.k_row, panel.dq, row, n_lanes, n_wide, n, True, OWN_KIND, ahead)
         multiply(tile, ROW, ITEM, panel.dout_rows, value_row, dv_here, value_row, n, n_value_wide, n_lanes, True)
         multiply(dtile, ROW, ITEM, panel.q_rows, row, dk_here, row, n, n_wide, n_lanes, True)

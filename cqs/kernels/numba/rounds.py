@@ -39,8 +39,7 @@ class Round:
     @property
     def n_bytes(self) -> int:
         """Size of its arrays in bytes."""
-        table = self.table
-        return sum(x.nbytes for x in (self.items, table.blocks, table.pieces, table.bounds, table.hidden))
+        return self.items.nbytes + self.table.n_bytes
 
     def again(self) -> Self:
         """Return the same round with no item taken."""

@@ -111,6 +111,11 @@ class Tables(NamedTuple):
     begins: bool
     ends: bool
 
+    @property
+    def n_bytes(self) -> int:
+        """Size of the arrays in bytes."""
+        return sum(x.nbytes for x in (self.blocks, self.pieces, self.bounds, self.hidden))
+
     def n_rows(self, runs: Integers) -> Integers:
         """Return the rows of runs of blocks, `(n,)`, given the first block of each and the one after its last."""
         rows_before = np.zeros(len(self.blocks) + 1, np.int64)
