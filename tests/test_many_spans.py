@@ -77,6 +77,13 @@ def test_rows_are_alone_if_they_share_few_keys_and_fewer_if_their_bounds_would_n
     assert [most_rows(Region.whole(n, n, mask), 512, 120_000) for mask in masks] == [1, 512, 512, 100]
 
 
+def test_rows_are_alone_if_only_small_groups_of_them_share_their_keys() -> None:
+    n = 16_384
+    starts = (np.random.default_rng(0).integers(0, n, n // size).repeat(size) for size in (8, 128))
+    masks = (Ranges(first, first + 8) | SlidingWindow(16) for first in starts)
+    assert [most_rows(Region.whole(n, n, mask), 512, 1 << 18) for mask in masks] == [1, 512]
+
+
 def test_a_few_rows_do_not_decide_for_all() -> None:
     n = 20_000
     middle = Ranges(0, n * (abs(np.arange(n) - n // 2) < 50))

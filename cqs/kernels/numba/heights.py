@@ -8,7 +8,7 @@ from cqs.kernels.numba.layers import FEW_LAYERS, costs_of, layered_cases, n_laye
 from cqs.kernels.region import Region
 from cqs.masks.algebra import cases_of
 from cqs.schedule.call_shape import may_scatter
-from cqs.schedule.scratch import LEAST_STEP, LONGEST_VECTOR, PANEL
+from cqs.schedule.scratch import BACKWARD_LANES, LEAST_STEP, LONGEST_VECTOR
 
 __all__ = ["least_rows", "most_rows"]
 
@@ -42,7 +42,8 @@ def most_rows(region: Region, n_rows: int, most_bytes: int) -> int:
     if cases is None:
         return n_rows
     n_fitting = most_bytes // (_LAYER_BYTES * n_layers(cases))
-    if may_scatter(region.mask) and _spans_share_little(region, min(max(n_fitting, 2), PANEL)):
+    # samples are as high as real blocks, which see more scattered keys the more rows they have
+    if may_scatter(region.mask) and _spans_share_little(region, min(max(n_fitting, 2), BACKWARD_LANES)):
         return 1
     return min(n_fitting, n_rows) if n_layers(cases) > FEW_LAYERS and n_fitting >= LONGEST_VECTOR else n_rows
 
