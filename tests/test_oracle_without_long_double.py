@@ -97,7 +97,9 @@ def test_large_scores_that_are_equal_excuse_nothing(bias: float) -> None:
 
 @pytest.mark.parametrize("score", [-720.0, -750.0])
 def test_a_huge_value_counts_although_its_weight_underflows(score: float) -> None:
-    out, _ = reference_attention(np.ones((1, 1, 1)), np.array([[[0], [score]]]), np.array([[[0], [1e30]]]))
+    q, k, v = np.ones((1, 1, 1)), np.array([[[0], [score]]]), np.array([[[0], [1e30]]])
+    out, _ = reference_attention(q, k, v)
+    assert_exact(out, q, k, v)
     np.testing.assert_allclose(out, np.exp(score / 2) * 1e30 * np.exp(score / 2), rtol=1e-15)
 
 
