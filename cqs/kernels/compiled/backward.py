@@ -240,7 +240,7 @@ def differentiate(
     n_together : int
         Query heads that shared a block in the forward pass, or 1 if they share an item. It decides on `are_few`.
     """
-    begins, ends, opens, closes = when
+    (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
     dk, dv, kept = address_of(sums[0]), address_of(sums[1]), dq_sums + room[7].size // 2 * ITEM
     levels, noted, scratch = address_of(room[8]), address_of(room[9]), address_of(room[10])
@@ -249,7 +249,6 @@ def differentiate(
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
     width, value_width = padded(depth), padded(value_depth)
     key_sums = KeySums(dk, dv, address_of(sums[2]), n_keys, width, value_width)
-    bias_at, bias_row, bias_item = bias_sums
     first_factor, second_factor = (scale, _LOWER) if abs(scale) >= 1 else (_LOWER, scale)
     for item in range(items.shape[0]):
         batch, kv_head, head = items[item, 0], items[item, 1], items[item, 2]
