@@ -28,7 +28,7 @@ LIFTED = 2.0**LIFT  # factor of all weights
 
 
 def weigh(
-    scores: np.ndarray, top: float = -np.inf, total: float = 0
+    scores: np.ndarray, top: float = -np.inf, total: float = 0, factor: float = 1
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Weigh scores `(keys, n)` of n queries; return weights, maxima, totals, and the factors for earlier sums."""
     n_keys, n = scores.shape
@@ -36,7 +36,7 @@ def weigh(
     tile[:, :n] = scores
     lanes = np.zeros((3, PANEL), np.float32)
     lanes[0], lanes[1] = top, total * LIFTED
-    grew = tiles.weigh(tile.ctypes.data, n_keys, -(-n // LANES), np.float32(1), *(x.ctypes.data for x in lanes))
+    grew = tiles.weigh(tile.ctypes.data, n_keys, -(-n // LANES), np.float32(factor), *(x.ctypes.data for x in lanes))
     vectors = lanes[2, : -(-n // LANES) * LANES].reshape(-1, LANES)
     assert [grew >> i & 1 for i in range(PANEL // LANES)] == [
         *np.any(vectors != LIFTED, axis=1),
@@ -45,10 +45,11 @@ def weigh(
     return tile[:, :n].astype(np.float64) / LIFTED, lanes[0, :n], *(lanes[1:, :n].astype(np.float64) / LIFTED)
 
 
-def test_weights_are_exact_to_a_unit_in_the_last_place_down_to_the_smallest_number() -> None:
+@pytest.mark.parametrize("factor", [1, np.log2(np.e)])
+def test_weights_are_exact_to_a_unit_in_the_last_place_down_to_the_smallest_number(factor: float) -> None:
     scores = -np.concatenate([np.linspace(0, 160, 1_000_000), np.geomspace(1e-40, 160, 10_000)]).astype(np.float32)
-    found, *_ = weigh(scores.reshape(-1, 10), 0.0)
-    expected = np.exp2(scores.astype(np.float64))
+    found, *_ = weigh(scores.reshape(-1, 10), 0.0, factor=factor)
+    expected = np.exp2(scores.astype(np.float64) * factor)
     assert np.abs(found.reshape(-1) - expected).max() < 1e-7
     units = np.spacing((expected * LIFTED).astype(np.float32)).astype(np.float64) / LIFTED
     assert (np.abs(found.reshape(-1) - expected) / units).max() <= 1
@@ -56,26 +57,27 @@ def test_weights_are_exact_to_a_unit_in_the_last_place_down_to_the_smallest_numb
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_powers_have_the_same_bits_with_and_without_the_instructions_of_avx512(dtype: str) -> None:
+@pytest.mark.parametrize(("name", "most"), [("lifted_exp2", 60), ("lifted_exp", 41)])
+def test_powers_have_the_same_bits_with_and_without_avx512(name: str, most: int, dtype: str) -> None:
     functions, vectors = (compiled(name, dtype) for name in ("functions", "vectors"))
     if not vectors.HAS_SCALING:
         pytest.skip("needs AVX-512")
-    ties, others = np.arange(-2600, 121) / 2, np.random.default_rng(0).uniform(-1300, 60, 100_000)
+    ties, others = np.arange(-2600, 2 * most + 1) / 2, np.random.default_rng(0).uniform(-1300, most, 100_000)
     x = np.concatenate([ties, others, others / 7, [-np.inf, np.nan, -3e38, -1e-44]]).astype(dtype)
     x = np.resize(x, (-(-len(x) // vectors.LANES), vectors.LANES))
 
-    def powers(exp2, factor):
+    def powers(power, factor):
         @njit
         def replace_all(address, n, factor):
             for place in range(address, address + n * VECTOR_BYTES, VECTOR_BYTES):
-                vectors.store(exp2(vectors.load(place) * vectors.spread(factor)), place)
+                vectors.store(power(vectors.load(place) * vectors.spread(factor)), place)
 
         found = x.copy()
         replace_all(found.ctypes.data, len(found), x.dtype.type(factor))
         return found
 
     for factor in (1, 0.7):  # a product must not be fused with what follows
-        np.testing.assert_array_equal(powers(functions.lifted_exp2, factor), powers(functions._lifted_exp2, factor))
+        np.testing.assert_array_equal(*(powers(getattr(functions, own), factor) for own in (name, f"_{name}")))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ LIFT = 64  # of `lifted_exp2`
 
 @pytest.fixture(scope="module")
 def replace_all() -> Callable[[int, np.ndarray], None]:
-    """Replace numbers by a function of them: one of exp2, exp, log1p and tanh, by its index."""
+    """Replace numbers by a function of them: one of exp2, exp, log1p, tanh and lifted exp, by its index."""
     from numba import int64, njit, void
 
     functions: Any = compiled("functions", "float64")
@@ -32,8 +32,10 @@ def replace_all() -> Callable[[int, np.ndarray], None]:
                 x = functions.exp(x)
             elif which == 2:
                 x = functions.log1p(x)
-            else:
+            elif which == 3:
                 x = functions.tanh(x)
+            else:
+                x = functions.lifted_exp(x)
             vectors.store(x, place)
 
     return lambda which, x: replace(which, x.ctypes.data, x.size // vectors.LANES)
@@ -49,11 +51,13 @@ BOTH = np.concatenate([SMALL, -SMALL, np.linspace(-30, 30, 9_997), [np.inf, -np.
     ("which", "function", "x", "most"),
     [
         (0, lambda x: np.exp2(x + LIFT), NEGATIVE, 1),
-        (1, np.exp, NEGATIVE, 1.1),
+        (1, np.exp, NEGATIVE, 1),
         (2, np.log1p, SMALL, 2),
         (3, np.tanh, BOTH, 2),
+        (3, np.tanh, np.linspace(2, 20, 10_000), 0.6),
+        (4, lambda x: np.exp(x) * 2.0**LIFT, NEGATIVE + 41, 1),
     ],
-    ids=["exp2", "exp", "log1p", "tanh"],
+    ids=["exp2", "exp", "log1p", "tanh", "tanh near 1", "lifted exp"],
 )
 def test_functions_are_right_to_one_or_two_units_in_the_last_place(
     which: int, function: Any, x: np.ndarray, most: float, replace_all: Callable[[int, np.ndarray], None]

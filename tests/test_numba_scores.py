@@ -17,7 +17,7 @@ from cqs.kernels.numba.kernel import attend
 from cqs.kernels.numba.tables import heads_together
 from cqs.masks import Causal, Dense, Sinks
 from cqs.scores import ALiBi, Relative, Scores
-from cqs.testing import assert_exact
+from cqs.testing import assert_exact, assert_exact_gradients
 
 
 def biases(region: Region, rng: np.random.Generator) -> st.SearchStrategy[np.ndarray | ALiBi | None]:
@@ -139,3 +139,16 @@ def test_keys_on_both_sides_of_a_wide_gap_are_not_joined() -> None:
     region = Region.whole(128, 6144, mask)
     q, chunks = arrays_of(region, 1, 1, "float32")
     assert_exact(attend(q, chunks, scale=0.5, region=region).out, q, *chunks[0], scale=0.5, mask=mask)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("n_queries", [1, 20])
+def test_small_weights_keep_their_digits_if_scores_are_exact(n_queries: int, dtype: str) -> None:
+    q, k = np.zeros((1, n_queries, 32), dtype), np.zeros((1, 200, 32), dtype)
+    v, dout = np.eye(200, dtype=dtype)[None], np.ones((1, n_queries, 200), dtype)  # out and dv are the weights
+    bias = np.linspace([-70], [0], 200, axis=1, dtype=dtype)  # the largest score grows from tile to tile
+    bias[:, :-1] = np.minimum(bias[:, :-1], -45)  # the log-sum-exp is 0, and so exact, too
+    out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True, kernel="numba")
+    assert_exact(out, q, k, v, bias=bias, lse=lse)
+    gradients = cqs.attention_backward(dout, q, k, v, out, lse, bias=bias, kernel="numba")
+    assert_exact_gradients(gradients, dout, q, k, v, bias=bias)

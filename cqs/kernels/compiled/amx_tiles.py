@@ -89,12 +89,12 @@ def _next_tile(block, n, here, left, joined, between):
 
 
 @register_jitable
-def _raise_tops(tile, scores, times, totals, factors, shifts, parts):
+def _raise_tops(tile, scores, factor, totals, factors, shifts, parts):
     """Prepare adding the weights of a tile. Return the vectors of lanes whose maxima were raised, as `weigh` does."""
     grew, panel = 0, tile.panel
     for i in range(-(-panel.n_lanes // LANES)):
         place = i * VECTOR_BYTES
-        if raise_tops(scores + place, tile.n_keys, times, panel.tops + place, totals + place, factors + place):
+        if raise_tops(scores + place, tile.n_keys, factor, panel.tops + place, totals + place, factors + place):
             grew |= 1 << i
         store(compared(load(panel.tops + place)), shifts + place)
         store(spread(np.float32(0)), parts + place)
@@ -106,7 +106,7 @@ def _raise_tops(tile, scores, times, totals, factors, shifts, parts):
 @inlined
 def add_keys_by_amx(block, joined, change, room, between, noted, factor, is_kept):
     """Add joined keys to the sums of all panels of a block and by AMX. `amx_room` gives the size of `room`."""
-    factors, times = between + 2 * ROW, spread(factor)
+    factors = between + 2 * ROW
     scores, later, weights, weights_before = room, room + _TILE_ROOM, room + 2 * _TILE_ROOM, room + 7 * _TILE_ROOM // 2
     parts = room + 5 * _TILE_ROOM
     shifts, work = parts + ROW, parts + 2 * ROW
@@ -120,7 +120,7 @@ def add_keys_by_amx(block, joined, change, room, between, noted, factor, is_kept
         panel, n_keys = tile.panel, tile.n_keys
         totals = panel.sums + panel.width * ROW
         mask_tile(panel, joined, change, scores, tile.here, n_keys, between, noted)
-        grew = _raise_tops(tile, scores, times, totals, factors, shifts, parts)
+        grew = _raise_tops(tile, scores, factor, totals, factors, shifts, parts)
         begin_weighing(work, scores, n_keys, -(-panel.n_lanes // LANES), weights, shifts, parts, factor)
         following = _next_tile(block, tile.n, tile.here, tile.left, joined, between)
         if following.n_keys > 0:

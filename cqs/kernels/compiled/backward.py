@@ -33,10 +33,11 @@ from .reading import (
     pitch,
     read,
     readable,
+    transpose_all,
     write,
 )
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
-from .tiles import fill, fold, transpose_all
+from .tiles import fill, fold
 from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]

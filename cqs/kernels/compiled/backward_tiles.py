@@ -11,21 +11,19 @@ from cqs.schedule.scratch import TILE_KEYS
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
-from .functions import lifted_exp2, tanh_and_slope
+from .functions import lifted_exp, tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .number import ITEM, OWN_KIND, REAL, ROUNDED, as_real
 from .products import multiply, multiply_ahead
-from .reading import ROW, TOKEN_BYTES, padded
+from .reading import ROW, TOKEN_BYTES, padded, transpose_all
 from .rounding import round_as_before, round_small_to_zero
 from .scores import change_scores
-from .tiles import transpose_all
 from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
 _ZERO, _ONE = as_real(0), as_real(1)
-_LOG2_E = as_real(1.4426950408889634)
-_MOST, _NAN = as_real(60), as_real(np.nan)  # exponents above this are impossible, and become NaN
+_MOST, _NAN = as_real(41), as_real(np.nan)  # exponents above this are impossible, and become NaN
 _ROUNDED, _INFINITY = as_real(ROUNDED), as_real(np.inf)
 
 
@@ -67,13 +65,13 @@ def _cap(tile, slopes, n_keys, n_vectors, factor, cap):
 def _weigh(tile, n_keys, n_vectors, factor, lse):
     """Turn scores into weights times 2^LIFT, so that small weights keep all their digits.
 
-    A weight above 2^60 is impossible if the log-sum-exp belongs to these scores. It becomes NaN, so that array code
+    A weight above e^41 is impossible if the log-sum-exp belongs to these scores. It becomes NaN, so that array code
     computes the rows.
 
     Scores are usually not rounded before the log-sum-exp is subtracted. Huge ones are, as in the forward pass, since
     their rounding error would change weights by many times.
     """
-    zero, log2_e, most, nan, huge = spread(_ZERO), spread(_LOG2_E), spread(_MOST), spread(_NAN), spread(_ROUNDED)
+    zero, most, nan, huge = spread(_ZERO), spread(_MOST), spread(_NAN), spread(_ROUNDED)
     for n in range(n_vectors):
         offset = n * VECTOR_BYTES
         level, times = load(lse + offset), spread(factor)
@@ -85,8 +83,8 @@ def _weigh(tile, n_keys, n_vectors, factor, lse):
                 store(load(place) * first, place)
         for i in range(n_keys):
             place = tile + i * ROW + offset
-            power = (load(place) * times - level) * log2_e
-            store(lifted_exp2(where_less(most, power, nan, power)), place)
+            power = load(place) * times - level
+            store(lifted_exp(where_less(most, power, nan, power)), place)
 
 
 @linked(void(int64, int64, int64, int64, int64, int64, boolean))

@@ -8,7 +8,7 @@ from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
 from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
 
-__all__ = ["LIFT", "exp", "lifted_exp2", "log1p", "tanh", "tanh_and_slope"]
+__all__ = ["LIFT", "exp", "lifted_exp", "log1p", "tanh", "tanh_and_slope", "weight_of"]
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
@@ -16,7 +16,7 @@ _SHIFT = 129 if IS_DOUBLE else 65  # 2^(n + _SHIFT) is a normal number for all n
 # Adding this rounds a number to an integer n. The last bits of the sum are then the exponent bits of 2^(n + _SHIFT).
 _ROUNDER = as_real(1.5 * 2.0**_DIGITS + _SHIFT + LIMITS.maxexp - 1)
 _LEAST_2 = as_real(LIMITS.minexp - _SHIFT)  # for these exponents and below, powers are 0
-_LEAST_E = as_real(-746 if IS_DOUBLE else -104)
+_LEAST_E = as_real(_LEAST_2 * 0.6931471805599453)
 _TO_NEAREST, _AS_SET = ir.IntType(32)(0), ir.IntType(32)(4)  # AVX-512 rounds to the nearest, or as the thread is set to
 _LOG2_E = as_real(1.4426950408889634)
 # ln 2 in two parts; multiples of the first are exact
@@ -62,7 +62,17 @@ _POWER = (
         0.24022650695910097, 0.6931471805599453, 1,
     ),
 )  # fmt: skip
-_power, _lifted_power, _scaled_power = (_polynomial(*_POWER, 2.0**n) for n in (-_SHIFT, LIFT - _SHIFT, LIFT))
+_lifted_power, _scaled_power = (_polynomial(*_POWER, 2.0**n) for n in (LIFT - _SHIFT, LIFT))
+# e^t for |t| <= ln(2) / 2, of the same degrees; errors 3e-9 and 2e-17
+_SERIES = (
+    (1.3821399e-3, 8.368686e-3, 4.1668262e-2, 0.16666521, 0.49999994, 1, 1),
+    (
+        2.510038319586702e-08, 2.7620085455018414e-07, 2.7557268464831627e-06, 2.4801521302241082e-05,
+        0.00019841269863050506, 0.001388888891720967, 0.008333333333330063, 0.041666666666624136, 0.16666666666666669,
+        0.5000000000000001, 1, 1,
+    ),
+)  # fmt: skip
+_series, _lifted_series, _scaled_series = (_polynomial(*_SERIES, 2.0**n) for n in (-_SHIFT, LIFT - _SHIFT, LIFT))
 
 
 def _avx512(builder, name, *operands):
@@ -110,14 +120,47 @@ lifted_exp2 = _lifted_exp2_by_scaling if HAS_SCALING else _lifted_exp2
 
 
 @of_vectors
-def exp(x):
-    """Return e^x for x <= 0, with an error of about 1 ulp; NaN for NaN."""
+def _reduced(x):
+    """Return t and n + `_ROUNDER`, where e^x = e^t 2^n, and n is an integer. Only the small t is rounded."""
     least, rounder = spread(_LEAST_E), spread(_ROUNDER)
     powers = where_less(x, least, least, x)
     rounded = powers * spread(_LOG2_E) + rounder
     whole = rounded - rounder
-    t = powers - whole * spread(_LN2_HIGH) - whole * spread(_LN2_LOW)
-    return _times_power_of_2(_power(t * spread(_LOG2_E)), rounded)
+    return powers - whole * spread(_LN2_HIGH) - whole * spread(_LN2_LOW), rounded
+
+
+@of_vectors
+def exp(x):
+    """Return e^x for x <= 0, with an error of about 1 ulp; NaN for NaN."""
+    t, rounded = _reduced(x)
+    return _times_power_of_2(_series(t), rounded)
+
+
+@of_vectors
+def _lifted_exp_by_scaling(x):
+    """Do what `_lifted_exp` does, with the same bits, by AVX-512."""
+    t, rounded = _reduced(x)
+    return _scaled(_scaled_series(t), rounded, spread(_ROUNDER))
+
+
+@of_vectors
+def _lifted_exp(x):
+    """Return e^x times 2^LIFT for x <= 41, with an error of at most 1 ulp; NaN for NaN."""
+    t, rounded = _reduced(x)
+    return _times_power_of_2(_lifted_series(t), rounded)
+
+
+lifted_exp = _lifted_exp_by_scaling if HAS_SCALING else _lifted_exp
+
+
+@of_vectors
+def weight_of(x, factor):
+    """Return 2^(x * factor + LIFT), for differences x from the largest score.
+
+    Rounding the product costs up to |x| ulp, as scaling the scores does in the plain formula. If the factor is log2(e),
+    scores have their scale already. They may be exact then, as at a soft cap, and so the product is avoided.
+    """
+    return lifted_exp(x) if factor == _LOG2_E else lifted_exp2(x * spread(factor))
 
 
 # (atanh(s) / s - 1) / s^2 as a polynomial in s^2, for |s| <= 1/3; errors of atanh(s) / s: 5e-9 and 7e-18
@@ -160,8 +203,8 @@ def tanh_and_slope(x):
     if all_less(size, limit):  # as for most scores under a soft cap
         return small, slope
     power = exp(zero - (size + size))
-    large, of_large = (one - power) / (one + power), spread(as_real(4)) * power / ((one + power) * (one + power))
-    large = where_less(x, zero, zero - large, large)
+    gap = (power + power) / (one + power)  # 1 - |tanh|, whose errors are small where capped scores are largest
+    large, of_large = where_less(x, zero, gap - one, one - gap), gap * (spread(as_real(2)) - gap)
     return where_less(size, limit, small, large), where_less(size, limit, slope, of_large)
 
 

@@ -25,12 +25,12 @@ from .joined import join_keys
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
-from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, write
+from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, transpose_all, write
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
 from .tiles import add_keys, fill, fold
-from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store, transpose
+from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store
 
 __all__ = ["attend", "has_amx", "padded", "room_size"]
 
@@ -194,10 +194,7 @@ def _rows_of_sums(panel, sums, rows):
     """Return the address of a panel's sums with each lane's adjacent; for AMX they are transposed to `rows`."""
     if panel.pieces == 0:
         return sums
-    for lane in range(0, panel.n_lanes, LANES):
-        for e in range(0, panel.width, LANES):
-            target = rows + lane * panel.width * ITEM + e * ITEM
-            transpose(sums + e * ROW + lane * ITEM, ROW, target, panel.width * ITEM)
+    transpose_all(sums, ROW, panel.width, panel.n_lanes, rows, panel.width * ITEM)
     return rows
 
 

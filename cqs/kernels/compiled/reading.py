@@ -32,6 +32,7 @@ __all__ = [
     "place",
     "read",
     "readable",
+    "transpose_all",
     "write",
 ]
 
@@ -154,6 +155,14 @@ def _widen_rows(rows, row_bytes, kind, n_rows, width, target, target_row):
         rows, target = rows + row_bytes, target + target_row
 
 
+@linked(void(*[int64] * 6))
+def transpose_all(source, source_row, n_rows, n_columns, target, target_row):
+    """Transpose a matrix, in whole squares of `LANES` rows."""
+    for i in range(0, n_rows, LANES):
+        for j in range(0, n_columns, LANES):
+            transpose(source + i * source_row + j * ITEM, source_row, target + j * target_row + i * ITEM, target_row)
+
+
 class Rows(NamedTuple):
     """Some keys or values of a head, as the caller has stored them."""
 
@@ -236,6 +245,4 @@ def pack_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
     stride = padded(width) * ITEM
     for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
         store(spread(_ZERO), target)
-    for j in range(0, n_lanes, LANES):
-        for d in range(0, width, LANES):
-            transpose(rows + j * stride + d * ITEM, stride, panel + d * ROW + j * ITEM, ROW)
+    transpose_all(rows, stride, n_lanes, width, panel, ROW)

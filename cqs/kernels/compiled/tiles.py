@@ -8,7 +8,7 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
 from .dots import SCORE_ROW, are_few, is_of_few, score_few
-from .functions import LIFT, lifted_exp2
+from .functions import LIFT, weight_of
 from .hashing import hide_at_random
 from .hiding import (
     Keys,
@@ -37,6 +37,7 @@ from .reading import (
     padded,
     read,
     readable,
+    transpose_all,
     write,
 )
 from .rounding import round_small_to_zero
@@ -51,11 +52,10 @@ from .vectors import (
     spread,
     store,
     sum_of,
-    transpose,
     where_less,
 )
 
-__all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "transpose_all", "weigh"]
+__all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
@@ -79,21 +79,21 @@ def _largest(scores, n_keys, top):
 
 
 @of_vectors
-def raise_tops(scores, n_keys, times, top, total, factor):
+def raise_tops(scores, n_keys, factor, top, total, target):
     """Raise the maxima of a vector of lanes where the scores of a tile exceed them by much.
 
-    The totals of the weights are rescaled. The factor, scaled by 2^LIFT like weights, is written to `factor`. Return
-    whether any maximum was raised.
+    The totals of the weights are rescaled. The multiplier, scaled by 2^LIFT like weights, is written to `target`.
+    Return whether any maximum was raised.
     """
     one, grew = spread(_LIFTED), False
     before, growth = load(top), one
     largest = _largest(scores, n_keys, before)
-    largest = where_less((largest - before) * times, spread(_ENOUGH), before, largest)
+    largest = where_less((largest - before) * spread(factor), spread(_ENOUGH), before, largest)
     if any_less(before, largest):
-        grew, growth = True, where_less(before, largest, lifted_exp2((before - largest) * times), one)
+        grew, growth = True, where_less(before, largest, weight_of(before - largest, factor), one)
         store(load(total) * spread(_LOWER) * growth, total)
         store(largest, top)
-    store(growth, factor)
+    store(growth, target)
     return grew
 
 
@@ -114,10 +114,10 @@ def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
     Return the vectors of lanes whose top was raised, as a bit mask. Their previous sums must be multiplied by
     `factors`.
     """
-    grew, times = 0, spread(factor)
+    grew = 0
     for n in range(n_vectors):
         offset = n * VECTOR_BYTES
-        if raise_tops(scores + offset, n_keys, times, tops + offset, totals + offset, factors + offset):
+        if raise_tops(scores + offset, n_keys, factor, tops + offset, totals + offset, factors + offset):
             grew |= 1 << n
     for n in range(n_vectors):  # a loop of its own, whose constants fit in 16 registers
         offset = n * VECTOR_BYTES
@@ -125,7 +125,7 @@ def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
         part = spread(_ZERO)  # a separate sum, so that small weights are not lost beside the total
         for i in range(n_keys):
             place = scores + i * ROW + offset
-            weight = lifted_exp2((load(place) - shift) * times)
+            weight = weight_of(load(place) - shift, factor)
             store(weight, place)
             part = part + weight
         store(load(totals + offset) + part, totals + offset)
@@ -135,7 +135,7 @@ def weigh(scores, n_keys, n_vectors, factor, tops, totals, factors):
 @linked(int64(int64, int64, int64, REAL, int64, int64, int64))
 def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
     """Do what `weigh` does, for the rows of `score_few`."""
-    grew, times = 0, spread(factor)
+    grew = 0
     for n in range(-(-n_lanes // LANES)):
         offset = n * VECTOR_BYTES
         store(spread(_NOTHING), factors + offset)  # until they are known, it has the maxima, as a tile of one key
@@ -146,24 +146,16 @@ def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
             for place in range(row, row + n_keys * ITEM, VECTOR_BYTES):
                 largest = larger(largest, load(place))
             write(largest_of(largest), factors + j * ITEM)
-        if raise_tops(factors + offset, 1, times, tops + offset, totals + offset, factors + offset):
+        if raise_tops(factors + offset, 1, factor, tops + offset, totals + offset, factors + offset):
             grew |= 1 << n
     for j in range(n_lanes):
         row, shift, part = scores + j * SCORE_ROW, compared(spread(read(tops + j * ITEM, _ZERO))), spread(_ZERO)
         for place in range(row, row + n_keys * ITEM, VECTOR_BYTES):
-            weight = lifted_exp2((load(place) - shift) * times)
+            weight = weight_of(load(place) - shift, factor)
             store(weight, place)
             part = part + weight
         write(read(totals + j * ITEM, _ZERO) + sum_of(part), totals + j * ITEM)
     return grew
-
-
-@linked(void(*[int64] * 6))
-def transpose_all(source, source_row, n_rows, n_columns, target, target_row):
-    """Transpose a matrix, in whole squares of `LANES` rows."""
-    for i in range(0, n_rows, LANES):
-        for j in range(0, n_columns, LANES):
-            transpose(source + i * source_row + j * ITEM, source_row, target + j * target_row + i * ITEM, target_row)
 
 
 @inlined

@@ -4,10 +4,10 @@ import numpy as np
 from numba import float32, int64, njit, void
 
 from .decorators import compiled_for_amx
-from .functions import lifted_exp2
+from .functions import weight_of
 from .pieces import TILE_BYTES, in_steps, split_pair
 from .reading import ROW, read, write
-from .vectors import LANES, VECTOR_BYTES, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, load, store
 
 __all__ = ["WORK_BYTES", "begin_weighing", "weigh_next", "weigh_rest"]
 
@@ -46,9 +46,9 @@ def weigh_next(work):
     if n_left > 0:
         write(n_left - 1, work + _LEFT)
         place, target, offset = read(work + _SCORES, _WHOLE), read(work + _TARGET, _WHOLE), read(work + _OFFSET, _WHOLE)
-        shift, times = load(read(work + _SHIFTS, _WHOLE) + offset), spread(read(work + _FACTOR, _FLOAT))
-        even = lifted_exp2((load(place + offset) - shift) * times)
-        odd = lifted_exp2((load(place + LANES * ROW + offset) - shift) * times)
+        shift, factor = load(read(work + _SHIFTS, _WHOLE) + offset), read(work + _FACTOR, _FLOAT)
+        even = weight_of(load(place + offset) - shift, factor)
+        odd = weight_of(load(place + LANES * ROW + offset) - shift, factor)
         part = read(work + _PARTS, _WHOLE) + offset
         store(load(part) + (even + odd), part)
         split_pair(even, odd, target + offset * LANES, read(work + _PIECE, _WHOLE), 3)
