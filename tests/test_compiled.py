@@ -127,6 +127,16 @@ def test_a_soft_cap_bends_scores_to_two_units_in_the_last_place() -> None:
     assert np.isnan(tile).all()
 
 
+@pytest.mark.parametrize("n_keys", [5, 32, 37])
+def test_a_bias_changes_only_the_rows_of_its_keys(n_keys: int) -> None:  # with AMX, those of other runs follow
+    tile, bias = np.random.default_rng(0).standard_normal((2, PANEL, PANEL), np.float32)
+    room, tokens, expected = np.empty(scores.CHANGE_ITEMS, np.float32), np.arange(PANEL) * 3 % PANEL, tile.copy()
+    change = Change(True, *np.float32([0.3, 0, 0]), 0, bias.ctypes.data, *bias.strides, FLOAT32)
+    scores.change_scores(change, tile.ctypes.data, n_keys, 2, tokens.ctypes.data, PANEL, 0, PANEL, room.ctypes.data)
+    expected[:n_keys] = expected[:n_keys] * change.factor + bias[tokens, 2 : 2 + n_keys].T
+    np.testing.assert_array_equal(tile, expected)
+
+
 def test_logarithms_are_right_to_two_units_in_the_last_place() -> None:
     x = np.concatenate([np.geomspace(1e-38, 1, 50_000), np.linspace(0, 1, 10_000)]).astype(np.float32)
     x = np.resize(x, (-(-len(x) // LANES), LANES))

@@ -9,16 +9,16 @@ from cqs.schedule.scratch import LINE_BYTES, PANEL, TILE_KEYS
 from .decorators import inlined, linked
 from .functions import tanh
 from .hashing import hide_at_random
-from .number import ITEM, REAL, as_real
+from .number import ITEM, OWN_KIND, REAL, as_real
 from .prefetching import prefetch
 from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
-from .vectors import LANES, VECTOR_BYTES, load, spread, store, transpose, where_less
+from .vectors import LANES, VECTOR_BYTES, add_transposed, larger, load, spread, store, times
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_row", "change_scores"]
 
-_ZERO, _ONE = as_real(0), as_real(1)
-_KEYS_BYTES = TILE_KEYS * ITEM
-CHANGE_ITEMS = PANEL * (1 + TILE_KEYS) + LANES * LANES  # size of the buffer of `change_scores`, in numbers
+_ZERO, _ONE, _WHOLE = as_real(0), as_real(1), np.int64(0)
+_KEYS_BYTES, _ADDRESS_BYTES = TILE_KEYS * ITEM, 8
+CHANGE_ITEMS = PANEL * (_ADDRESS_BYTES + _KEYS_BYTES) // ITEM  # size of the buffer of `change_scores`, in numbers
 
 
 _FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 10)
@@ -42,47 +42,81 @@ def change_of_head(change, of_heads, slopes, head):
 @linked(void(int64, int64, int64, REAL, REAL))
 def _scale(tile, n_keys, n_vectors, factor, cap):
     """Multiply products by a factor, and apply the soft cap."""
-    times, most, inverse = spread(factor), spread(cap), spread(_ONE / cap if cap != _ZERO else _ONE)
+    if factor == _ONE and cap == _ZERO:
+        return
+    most, inverse = spread(cap), spread(_ONE / cap if cap != _ZERO else _ONE)
     for n in range(n_vectors):
         for i in range(n_keys):
             place = tile + i * ROW + n * VECTOR_BYTES
-            score = load(place) * times
+            score = load(place) * spread(factor)
             if cap != _ZERO:
                 score = tanh(score * inverse) * most
             store(score, place)
 
 
-@linked(void(int64, int64, int64, int64, int64))
-def _subtract_distances(tile, n_keys, n_vectors, slopes, distances):
-    """Subtract slope times distance for each lane and key, given each lane's slope and distance from the first key."""
-    zero = spread(_ZERO)
-    for n in range(n_vectors):
-        times, from_first = load(slopes + n * VECTOR_BYTES), load(distances + n * VECTOR_BYTES)
+@linked(void(int64, int64, int64, REAL, int64, int64))
+def _subtract_distances(tile, n_keys, n_vectors, factor, slopes, distances):
+    """Scale a tile, and subtract slope times distance, given each lane's slope and distance from the first key."""
+    for offset in range(0, n_vectors * VECTOR_BYTES, VECTOR_BYTES):
+        slope, from_first, key = load(slopes + offset), load(distances + offset), spread(_ZERO)
         for i in range(n_keys):
-            place, distance = tile + i * ROW + n * VECTOR_BYTES, from_first - spread(as_real(i))
-            distance = where_less(distance, zero, zero - distance, distance)
-            store(load(place) - times * distance, place)
+            place, distance = tile + i * ROW + offset, larger(from_first - key, key - from_first)
+            store(times(load(place), spread(factor)) - slope * distance, place)
+            key = key + spread(_ONE)
 
 
-@linked(void(int64, int64, int64, int64, int64))
-def _add_rows(tile, n_keys, n_vectors, rows, square):
-    """Add rows of numbers, one for each lane, to the columns of a tile."""
+@linked(void(int64, int64, int64, REAL, int64))
+def _add_rows(tile, n_keys, n_vectors, factor, places):
+    """Scale a tile, and add a row of numbers to the column of each lane; see `add_transposed`."""
     for n in range(n_vectors):
         for first in range(0, n_keys, LANES):
-            transpose(rows + n * LANES * _KEYS_BYTES + first * ITEM, _KEYS_BYTES, square, VECTOR_BYTES)
-            for i in range(min(LANES, n_keys - first)):
-                place = tile + (first + i) * ROW + n * VECTOR_BYTES
-                store(load(place) + load(square + i * VECTOR_BYTES), place)
+            of_lanes, square = places + n * LANES * _ADDRESS_BYTES, tile + first * ROW + n * VECTOR_BYTES
+            add_transposed(of_lanes, first * ITEM, square, ROW, n_keys - first, spread(factor))
 
 
-@linked(void(int64, int64, int64, int64))
-def _add_to_keys(tile, n_keys, n_vectors, numbers):
-    """Add one number for each key to its row of a tile."""
-    for i in range(n_keys):
-        number = spread(read(numbers + i * ITEM, _ZERO))
-        for n in range(n_vectors):
-            place = tile + i * ROW + n * VECTOR_BYTES
-            store(load(place) + number, place)
+@linked(void(int64, int64, int64, REAL, int64))
+def _add_to_keys(tile, n_keys, n_vectors, factor, numbers):
+    """Scale a tile, and add one number for each key to its row."""
+    for offset in range(0, n_vectors * VECTOR_BYTES, VECTOR_BYTES):
+        for i in range(n_keys):
+            place = tile + i * ROW + offset
+            store(times(load(place), spread(factor)) + spread(read(numbers + i * ITEM, _ZERO)), place)
+
+
+@linked(void(CHANGE_TYPE, *[int64] * 7))
+def _note_slopes(change, key_token, tokens, n_rows, lane, n_lanes, slopes, distances):
+    """Write what `_subtract_distances` needs. Lanes that fill the last vector get the numbers of others."""
+    (head, row), last_head = divmod(lane, n_rows), (lane + n_lanes - 1) // n_rows
+    for j in range(padded(n_lanes)):
+        write(as_real(read(tokens + row * TOKEN_BYTES, _WHOLE) + change.offset - key_token), distances + j * ITEM)
+        write(read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope, slopes + j * ITEM)
+        head, row = (head, row + 1) if row + 1 < n_rows else (min(head + 1, last_head), 0)
+
+
+@linked(void(CHANGE_TYPE, *[int64] * 6))
+def _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, places):
+    """Write the address of the bias of each lane and a key."""
+    (head, row), of_key = divmod(lane, n_rows), change.bias + key_token * change.bias_item
+    for j in range(n_lanes):
+        token = read(tokens + row * TOKEN_BYTES, _WHOLE)
+        write(of_key + head * change.bias_head + token * change.bias_row, places + j * _ADDRESS_BYTES)
+        head, row = (head, row + 1) if row + 1 < n_rows else (head + 1, 0)
+
+
+@linked(void(CHANGE_TYPE, *[int64] * 4))
+def _make_readable(change, n_keys, n_lanes, places, rows):
+    """Copy the rows of a bias unless they are whole vectors of this type, and replace their addresses.
+
+    Lanes that fill the last vector get zeros.
+    """
+    is_readable = change.bias_kind == OWN_KIND and change.bias_item == ITEM and n_keys % LANES == 0
+    for j in range(n_lanes if is_readable else 0, padded(n_lanes)):
+        place, copy, n = places + j * _ADDRESS_BYTES, rows + j * _KEYS_BYTES, n_keys if j < n_lanes else 0
+        row = read(place, _WHOLE)
+        for offset in range(0, n * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
+            prefetch(row + n * change.bias_item + offset)
+        copy_row(row, change.bias_item, change.bias_kind, n, _ONE, copy, padded(n_keys))
+        write(copy, place)
 
 
 @linked(void(CHANGE_TYPE, int64, int64, int64, int64, int64, int64, int64, int64))
@@ -105,31 +139,24 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
     room : address
         Buffer for `CHANGE_ITEMS` numbers.
     """
-    n_vectors, rows = -(-n_lanes // LANES), room + PANEL * ITEM
-    _scale(tile, n_keys, n_vectors, change.factor, change.cap)
-    (head, row), last_head = divmod(lane, n_rows), (lane + n_lanes - 1) // n_rows
-    has_slopes = change.slope != _ZERO or (change.slopes != 0 and last_head > 0)
-    has_rows = change.bias != 0 and (change.bias_row != 0 or (change.bias_head != 0 and last_head > 0))
-    for j in range(padded(n_lanes) if has_slopes or has_rows else 0):
-        token = read(tokens + row * TOKEN_BYTES, np.int64(0))
-        if has_slopes:  # there is no other bias then, so `rows` is free
-            write(as_real(token + change.offset - key_token), room + j * ITEM)
-            write(read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope, rows + j * ITEM)
-        if has_rows:
-            place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
-            n_here = n_keys if j < n_lanes else 0
-            for offset in range(0, n_here * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
-                prefetch(place + n_keys * change.bias_item + offset)
-            copy_row(place, change.bias_item, change.bias_kind, n_here, _ONE, rows + j * _KEYS_BYTES, padded(n_keys))
-        head, row = (head, row + 1) if row + 1 < n_rows else (min(head + 1, last_head), 0)
-    if has_slopes:
-        _subtract_distances(tile, n_keys, n_vectors, rows, room)
-    if has_rows:
-        _add_rows(tile, n_keys, n_vectors, rows, rows + PANEL * _KEYS_BYTES)
-    elif change.bias != 0:  # the same for all queries, as for padding
+    n_vectors, rows, factor = -(-n_lanes // LANES), room + PANEL * _ADDRESS_BYTES, change.factor
+    has_heads = lane + n_lanes > n_rows
+    if change.cap != _ZERO:
+        _scale(tile, n_keys, n_vectors, factor, change.cap)
+        factor = _ONE
+    if change.slope != _ZERO or (change.slopes != 0 and has_heads):
+        _note_slopes(change, key_token, tokens, n_rows, lane, n_lanes, rows, room)
+        _subtract_distances(tile, n_keys, n_vectors, factor, rows, room)
+    elif change.bias == 0:
+        _scale(tile, n_keys, n_vectors, factor, _ZERO)
+    elif change.bias_row != 0 or (change.bias_head != 0 and has_heads):
+        _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, room)
+        _make_readable(change, n_keys, n_lanes, room, rows)
+        _add_rows(tile, n_keys, n_vectors, factor, room)
+    else:  # the same for all queries, as for padding
         place = change.bias + key_token * change.bias_item
         copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, rows, padded(n_keys))
-        _add_to_keys(tile, n_keys, n_vectors, rows)
+        _add_to_keys(tile, n_keys, n_vectors, factor, rows)
     first, stop = change.first_hash, change.end_hash
     if first < stop:
         hide_at_random(change.state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room)
@@ -146,12 +173,12 @@ def change_row(change, row, n_keys, key_token, token, head, room):
     if change.bias != 0:
         place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
         copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, room, padded(n_keys))
-        times = spread(_ONE)
+        factor = spread(_ONE)
     elif slope != _ZERO:
         for i in range(padded(n_keys)):
             write(as_real(abs(token + change.offset - key_token - i)), room + i * ITEM)
-        times = spread(-slope)
+        factor = spread(-slope)
     else:
         return
     for place in range(0, n_keys * ITEM, VECTOR_BYTES):
-        store(load(row + place) + times * load(room + place), row + place)
+        store(load(row + place) + factor * load(room + place), row + place)

@@ -28,6 +28,7 @@ __all__ = [
     "VECTOR",
     "VECTOR_BYTES",
     "VECTOR_TYPE",
+    "add_transposed",
     "all_less",
     "any_less",
     "interleaved",
@@ -42,6 +43,7 @@ __all__ = [
     "spread_value",
     "store",
     "sum_of",
+    "times",
     "transpose",
     "where_less",
 ]
@@ -175,19 +177,51 @@ def transpose(typing, source, source_row, target, target_row):
     """Transpose a square of `LANES` x `LANES` numbers. Source and target have row strides in bytes."""
 
     def generate(context, builder, _, args):
-        def place(address, row, n):
-            return pointer(builder, builder.add(address, builder.mul(row, row.type(n))), VECTOR)
-
         source, source_row, target, target_row = args
-        rows = [builder.load(place(source, source_row, n), align=1) for n in range(LANES)]
-        for _ in range(LANES.bit_length() - 1):
-            pairs = zip(rows[: LANES // 2], rows[LANES // 2 :], strict=True)
-            rows = [row for a, b in pairs for row in interleaved(builder, a, b)]
-        for n, row in enumerate(rows):
-            builder.store(row, place(target, target_row, n), align=1)
+        rows = [builder.load(_row(builder, source, source_row, n), align=1) for n in range(LANES)]
+        for n, row in enumerate(_transposed(builder, rows)):
+            builder.store(row, _row(builder, target, target_row, n), align=1)
         return context.get_dummy_value()
 
     return types.void(int64, int64, int64, int64), generate
+
+
+@intrinsic
+def add_transposed(typing, places, offset, target, target_row, n_rows, factor):
+    """Multiply up to `LANES` rows by a factor as `times` does, and add those of the transpose of a square.
+
+    The rows of the square begin `offset` bytes after the `LANES` addresses that are stored at `places`.
+    """
+
+    def generate(context, builder, _, args):
+        places, offset, target, target_row, n_rows, factor = args
+        first = pointer(builder, places, places.type)
+        starts = [builder.load(builder.gep(first, [places.type(n)]), align=1) for n in range(LANES)]
+        rows = [load_vector(builder, builder.add(start, offset), OWN_KIND) for start in starts]
+        for n, row in enumerate(_transposed(builder, rows)):
+            with builder.if_then(builder.icmp_signed(">", n_rows, n_rows.type(n)), likely=True):
+                place = _row(builder, target, target_row, n)
+                builder.store(builder.fadd(builder.fmul(builder.load(place, align=1), factor), row), place, align=1)
+        return context.get_dummy_value()
+
+    return types.void(*[int64] * 5, VECTOR_TYPE), generate
+
+
+def _row(builder, address, row_bytes, n):
+    return pointer(builder, builder.add(address, builder.mul(row_bytes, row_bytes.type(n))), VECTOR)
+
+
+def _transposed(builder, rows):
+    for _ in range(LANES.bit_length() - 1):
+        pairs = zip(rows[: LANES // 2], rows[LANES // 2 :], strict=True)
+        rows = [row for a, b in pairs for row in interleaved(builder, a, b)]
+    return rows
+
+
+@intrinsic
+def times(typing, a, b):
+    """Return the rounded product in each lane. Unlike `a * b`, it is never fused with an addition."""
+    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), lambda _, builder, __, args: builder.fmul(*args)
 
 
 def load_vector(builder, address, kind):
