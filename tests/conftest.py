@@ -137,6 +137,12 @@ def real_qkv() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
 
 @pytest.fixture
+def arrays_become_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make tables of boolean arrays, as of functions, instead of letting the compiled loops read them."""
+    monkeypatch.setattr("cqs.kernels.numba.heads.without_array", lambda region, n_heads: (region, None))
+
+
+@pytest.fixture
 def ctrl_c_is_heard() -> Iterator[None]:
     """Let SIGINT raise KeyboardInterrupt. It is ignored if a script runs the tests in the background."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)

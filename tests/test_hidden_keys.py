@@ -73,27 +73,28 @@ def test_the_rest_of_the_mask_has_simple_tables() -> None:
         assert not hidden.size
 
 
-def test_joined_keys_are_hidden_likewise() -> None:
+@pytest.mark.parametrize("is_array", [False, True])
+def test_joined_keys_are_hidden_likewise(is_array: bool) -> None:
     """With AMX, keys of several runs are side by side. These functions run on any processor."""
     joined_keys: Any = compiled("joined")
     hiding: Any = compiled("hiding")
     panels: Any = compiled("panels")
     scores: Any = compiled("scores")
-    runs = np.array([[1, 30, 250, 0, 0, 0], [0, 5, 60, 0, 0, 0]], np.int64)  # chunk, first key, number of keys
+    runs = np.array([[1, 30, 250, 0, 0, 130], [0, 5, 60, 0, 0, 5]], np.int64)  # see `Tables.pieces`
     starts, hidden = np.array([0, 100], np.int64), np.zeros(400, bool)
     hidden[100 + 30 + 96 : 100 + 30 + 2 * 96 + 10], hidden[5:20] = True, True
     expected = np.concatenate([hidden[130:380], hidden[5:65]])
-    flags = hiding.Flags(0, 0, hidden.ctypes.data, starts.ctypes.data)
+    flags = hiding.Flags(0, 0, 0 if is_array else hidden.ctypes.data, starts.ctypes.data)
     joined = joined_keys.Joined(0, 0, 0, 0, len(expected), runs.ctypes.data, 0, *flags)
-    panel = panels.Panel(0, 8, PANEL, 0, PANEL, 0, 0, 8, 0, 0, 3)
-    between, noted = np.zeros(3 * PANEL, np.float32), np.zeros(scores.CHANGE_ITEMS, np.float32)
-    tiles = int(joined_keys.seen_tiles(panel, joined, between.ctypes.data))
-    assert tiles == 0b1101
-    change = scores.Change(False, *(np.float32(x) for x in (1, 0, 0)), 0, 0, 0, 0, 0)
+    seen, tokens, room = ~hidden, np.arange(PANEL), np.zeros((3, scores.CHANGE_ITEMS), np.float32)
+    panel = panels.Panel(0, 8, PANEL, 0, PANEL, 0, 0, 8, 0, tokens.ctypes.data, 3)
+    between, noted, words = (x.ctypes.data for x in room)
+    change = scores.Change(False, *np.float32([1, 0, 0]), mask=seen.ctypes.data if is_array else 0)
+    assert joined_keys.seen_tiles(panel, joined, change, between, words) == 0b1101
     for tile in range(4):
         found, here = np.zeros((TILE_KEYS, PANEL), np.float32), tile * TILE_KEYS
         n = min(TILE_KEYS, len(expected) - here)
-        joined_keys.mask_tile(panel, joined, change, found.ctypes.data, here, n, between.ctypes.data, noted.ctypes.data)
+        joined_keys.mask_tile(panel, joined, change, found.ctypes.data, here, n, between, noted, words)
         np.testing.assert_array_equal(
             np.isneginf(found[:n]), np.broadcast_to(expected[here : here + n, None], (n, PANEL))
         )

@@ -105,6 +105,7 @@ CUTS: list[dict[str, int]] = [
 @pytest.mark.parametrize("mask", [Causal(), MASKS[4]], ids=["causal", "array"])
 @pytest.mark.parametrize("cuts", CUTS)
 @pytest.mark.parametrize("least", [0, call_shape.SHARED_FLOPS])
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_wherever_work_is_cut(cuts: dict[str, int], mask: Mask, least: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in cuts.items():
         monkeypatch.setattr(numba, name, value)
@@ -361,6 +362,7 @@ def test_blocks_that_see_few_of_many_keys_share_their_tables(monkeypatch: pytest
     assert len(tables) < 300_000 / 1024
 
 
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_a_hidden_key_that_only_the_first_table_reads_doubles_no_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(numba, "MOST_WORK", 1 << 20)
     dout, q, k, v = np.random.default_rng(0).standard_normal((4, 4, 600, 8), dtype=np.float32)

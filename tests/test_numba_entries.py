@@ -36,6 +36,8 @@ MASKS = {
     "arrays of entries": lambda B, T, S: Dense(np.tri(T, S, dtype=bool) & (RNG.random((B, 1, 1, S)) < 0.8)),
     "arrays of heads": lambda B, T, S: Dense(RNG.random((4, T, S)) < 0.5),
     "arrays of both": lambda B, T, S: Dense(RNG.random((B, 4, T, S)) < RNG.choice([0, 0.02, 0.5, 1], (B, 4, 1, 1))),
+    "arrays in tables": lambda B, T, S: Dense(np.asfortranarray(MASKS["arrays of both"](B, T, S).array)),
+    "an array and lengths": lambda B, T, S: Dense(RNG.random((4, T, S)) < 0.5) & KeyLengths(RNG.integers(0, S + 1, B)),
     "blocks of heads": lambda B, T, S: Blocks(RNG.random((B, 4, -(-T // 16), -(-S // 16))) < 0.5, 16),
     "a function": lambda B, T, S: Predicate(lambda b, h, q_idx, k_idx: (q_idx + k_idx + h) % (b + 2) > 0),
 }
@@ -138,6 +140,7 @@ def test_there_may_be_no_entries_and_no_queries(B: int, T: int) -> None:
     assert cqs.attention(q, k, v, bias=bias).shape == (B, 2, T, 5)
 
 
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_what_cannot_share_a_call_is_computed_one_by_one(calls: list[Any]) -> None:
     q, k, v = inputs(3, 2, 2, 520, 520)
     union = KeyLengths([10, 20, 30]) | SlidingWindow(3)  # with a gap between them, and too large to evaluate

@@ -121,6 +121,7 @@ def test_few_queries_that_share_keys_have_the_biases_of_their_heads(
     np.testing.assert_allclose(cqs.attention(q, k, v, **options)[..., 1:], out[..., 1:], atol=1e-5)
 
 
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_runs_of_keys_in_one_chunk_keep_their_positions_under_an_array() -> None:
     seen = np.ones((20, 100), bool)
     seen[::2, 95] = False
@@ -132,6 +133,7 @@ def test_runs_of_keys_in_one_chunk_keep_their_positions_under_an_array() -> None
     np.testing.assert_allclose(found.out, wanted.out, atol=1e-12)
 
 
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_keys_on_both_sides_of_a_wide_gap_are_not_joined() -> None:
     seen = np.ones((128, 6144), bool)
     seen[::2, -2] = False

@@ -131,6 +131,7 @@ def test_long_heads_have_calls_of_their_own(shared: list[bool]) -> None:
     assert shared == [False]
 
 
+@pytest.mark.usefixtures("arrays_become_tables")
 def test_a_common_mask_that_needs_several_tables_leaves_out_no_rows() -> None:
     mask = RNG.random((900, 700)) < 0.5
     check(inputs(1, 4, 4, 900, 700), {"workers": 1}, mask=mask, bias=ALiBi.standard(4))

@@ -77,7 +77,7 @@ def differentiate_compiled(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
         )  # fmt: skip
-    variation = Variation(region, (), rows.q.shape[-3])
+    variation = Variation(region, (), rows.q.shape[:-2])
     return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together).computed(threads)
 
 

@@ -51,7 +51,7 @@ def differentiate_short_heads(
     """
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
-    variation = Variation(region, entries, rows.q.shape[-3])
+    variation = Variation(region, entries, rows.q.shape[:-2])
     heads = _ShortHeads(Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together))
     return heads.computed(threads) if heads.are_short else None
 

@@ -75,11 +75,11 @@ class _Tile(NamedTuple):
 
 
 @register_jitable
-def _next_tile(block, n, here, left, joined, between):
+def _next_tile(block, n, here, left, joined, change, between, words):
     """Return the tile of a block after the one at `here` in panel n. `left` marks the tiles left in that panel."""
     while left == 0 and n + 1 < n_panels_of(block):
         n, here = n + 1, -TILE_KEYS
-        left = seen_tiles(panel_of(block, n), joined, between)
+        left = seen_tiles(panel_of(block, n), joined, change, between, words)
     if left == 0:
         return _Tile(n, panel_of(block, n), left, here, 0)
     here += TILE_KEYS
@@ -104,7 +104,7 @@ def _raise_tops(tile, scores, factor, totals, factors, shifts, parts):
 
 
 @inlined
-def add_keys_by_amx(block, joined, change, room, between, noted, factor, is_kept):
+def add_keys_by_amx(block, joined, change, room, between, noted, words, factor, is_kept):
     """Add joined keys to the sums of all panels of a block and by AMX. `amx_room` gives the size of `room`."""
     factors = between + 2 * ROW
     scores, later, weights, weights_before = room, room + _TILE_ROOM, room + 2 * _TILE_ROOM, room + 7 * _TILE_ROOM // 2
@@ -112,17 +112,17 @@ def add_keys_by_amx(block, joined, change, room, between, noted, factor, is_kept
     shifts, work = parts + ROW, parts + 2 * ROW
     products = work + WORK_BYTES
     begin_weighing(work, 0, 0, 0, 0, 0, 0, factor)
-    tile = _next_tile(block, np.int64(-1), np.int64(0), np.int64(0), joined, between)
+    tile = _next_tile(block, np.int64(-1), np.int64(0), np.int64(0), joined, change, between, words)
     before, is_one_before = tile, False
     if tile.n_keys > 0:
         _score(tile.panel, joined, tile.here, tile.n_keys, scores, work)
     while tile.n_keys > 0:
         panel, n_keys = tile.panel, tile.n_keys
         totals = panel.sums + panel.width * ROW
-        mask_tile(panel, joined, change, scores, tile.here, n_keys, between, noted)
+        mask_tile(panel, joined, change, scores, tile.here, n_keys, between, noted, words)
         grew = _raise_tops(tile, scores, factor, totals, factors, shifts, parts)
         begin_weighing(work, scores, n_keys, -(-panel.n_lanes // LANES), weights, shifts, parts, factor)
-        following = _next_tile(block, tile.n, tile.here, tile.left, joined, between)
+        following = _next_tile(block, tile.n, tile.here, tile.left, joined, change, between, words)
         if following.n_keys > 0:
             _score(following.panel, joined, following.here, following.n_keys, later, work)
         if is_one_before:

@@ -20,6 +20,7 @@ from .decorators import compiled, inlined, linked
 from .dots import are_few
 from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
+from .mask_array import WORD_ITEMS
 from .number import ITEM, REAL, as_real
 from .reading import (
     COPIED,
@@ -52,7 +53,7 @@ def room_sizes(n_lanes, n_keys, width, value_width):
 
     The buffers hold panels of queries and of output gradients, both of these row by row, three tiles and the rows of
     `score_few`, keys, values, sums (of recent keys, and in the second half of earlier keys), log-sum-exps and deltas,
-    temporary values of a panel's lanes, and temporary values of `change_scores`. For the forward pass, see
+    temporary values of a panel's lanes, and those of `change_scores` and `shown_by_array`. For the forward pass, see
     `cqs.kernels.compiled.loops._room_sizes`.
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, padded(width), padded(value_width)
@@ -66,7 +67,7 @@ def room_sizes(n_lanes, n_keys, width, value_width):
         2 * of_lanes[0],
         2 * in_panels,
         3 * PANEL,
-        CHANGE_ITEMS,
+        CHANGE_ITEMS + WORD_ITEMS,
     )
 
 

@@ -13,11 +13,12 @@ from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
 from .functions import lifted_exp, tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
+from .mask_array import hide_by_array, shown_by_array
 from .number import ITEM, OWN_KIND, REAL, ROUNDED, as_real
 from .products import multiply, multiply_ahead
 from .reading import ROW, TOKEN_BYTES, padded, transpose_all
 from .rounding import round_as_before, round_small_to_zero
-from .scores import change_scores
+from .scores import CHANGE_ITEMS, change_scores
 from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
@@ -133,7 +134,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     change : Change
         Changes of the scores.
     tile, between, room : address
-        Buffers for three tiles, for `seen_by_lanes`, and for `change_scores`.
+        Buffers for three tiles, for `seen_by_lanes`, and for `change_scores` followed by `shown_by_array`.
     factor : REAL
         Factor that turns products into scores, if these are not changed.
     dk, dv : address of sums `(n, D')` and `(n, E')`
@@ -149,11 +150,13 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     # the remaining changes, for scores that are already scaled and capped
     rest_of_change = Change(
         True, _ONE if is_bent else change.factor, _ZERO, change.slope, change.offset, change.bias, change.bias_row,
-        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0,
+        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0, 0, 0,
     )  # fmt: skip
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
     for first in range(keys.first, end, TILE_KEYS):
         key, n = seen_part(seen, first, min(first + TILE_KEYS, end))
+        shown = shown_by_array(change, panel, keys.token + key, n, room + CHANGE_ITEMS * ITEM)
+        key, n = key + shown.first, shown.n
         n_before, flags = key - keys.first, keys.hidden_at + key if keys.hidden_at != 0 else 0
         if n <= 0 or are_hidden(flags, n):
             continue
@@ -165,6 +168,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         if change.is_made:
             change_scores(rest_of_change, tile, n, keys.token + key, panel.tokens, n_rows, lane, n_lanes, room)
         hide(tile, key, n, keys, seen, n_rows, lane, n_lanes, between)
+        hide_by_array(tile, shown, n_lanes)
         rounding = round_small_to_zero()
         _weigh(tile, n, n_vectors, _ONE if change.is_made else factor, panel.lse)
         round_as_before(rounding)

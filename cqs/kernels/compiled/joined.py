@@ -10,6 +10,7 @@ from cqs.schedule.scratch import TILE_KEYS
 
 from .decorators import compiled_for_amx, inlined
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where
+from .mask_array import Shown, hide_by_array, shown_by_array
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
 from .reading import IN_PLACE, ROW, locate, read, readable
@@ -80,8 +81,8 @@ def _keys_of(joined, run, first, n):
     return Keys(0, 0, 0, 0, 0, 0, first, n, kind, seen, read(run + _TOKEN, _WHOLE), hidden)
 
 
-@compiled_for_amx(int64(PANEL_TYPE, _JOINED_TYPE, int64))
-def seen_tiles(panel, joined, between):
+@compiled_for_amx(int64(PANEL_TYPE, _JOINED_TYPE, CHANGE_TYPE, int64, int64))
+def seen_tiles(panel, joined, change, between, words):
     """Return which tiles of keys are seen by any lane of a panel, as a bit mask."""
     tiles, run, start = np.int64(0), joined.runs, -joined.skipped  # position of the run's first key
     while start < joined.n:
@@ -93,14 +94,15 @@ def seen_tiles(panel, joined, between):
         for tile in range(first // TILE_KEYS, -(-end // TILE_KEYS) if end > first else 0):
             key = max(first, tile * TILE_KEYS)
             flags = keys.hidden_at + key - start if keys.hidden_at != 0 else 0
-            if not are_hidden(flags, min(end, (tile + 1) * TILE_KEYS) - key):
+            n = min(end, (tile + 1) * TILE_KEYS) - key
+            if not are_hidden(flags, n) and shown_by_array(change, panel, keys.token + key - start, n, words).n > 0:
                 tiles |= np.int64(1) << tile
         run, start = run + _RUN_BYTES, start + n_keys
     return tiles
 
 
-@compiled_for_amx(void(PANEL_TYPE, _JOINED_TYPE, CHANGE_TYPE, int64, int64, int64, int64, int64))
-def mask_tile(panel, joined, change, scores, here, n, between, noted):
+@compiled_for_amx(void(PANEL_TYPE, _JOINED_TYPE, CHANGE_TYPE, *[int64] * 6))
+def mask_tile(panel, joined, change, scores, here, n, between, noted, words):
     """Change the scores of n keys, from number `here` on, and set hidden ones to -inf."""
     run, start, lanes = joined.runs, -joined.skipped, (panel.n_rows, panel.lane, panel.n_lanes)
     while start < here + n:
@@ -114,4 +116,6 @@ def mask_tile(panel, joined, change, scores, here, n, between, noted):
                 change_scores(change, tile, end - first, token, panel.tokens, n_rows, lane, n_lanes, noted)
             seen = seen_by_lanes(keys, *lanes, between)
             hide(tile, first, end - first, keys, seen, *lanes, between)
+            shown = shown_by_array(change, panel, keys.token + first, end - first, words)
+            hide_by_array(tile, Shown(0, end - first, shown.words), panel.n_lanes)
         run, start = run + _RUN_BYTES, start + n_keys

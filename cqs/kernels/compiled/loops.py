@@ -22,6 +22,7 @@ from .dots import is_of_few
 from .functions import LIFT
 from .hiding import Flags
 from .joined import join_keys
+from .mask_array import WORD_ITEMS
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
@@ -49,9 +50,9 @@ def _room_sizes(n_lanes, n_keys, width, value_width):
 
     `n_lanes` queries are computed together, with up to `n_keys` keys at a time. The buffers hold panels of queries,
     one panel's queries row by row, a tile of scores, keys, values, sums and totals of recent keys, those of earlier
-    keys, maxima, temporary values of a panel's lanes and of `change_scores`, and for AMX pieces of keys, pieces of
-    values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split yet. The
-    scores of few queries are in `rows`.
+    keys, maxima, temporary values of a panel's lanes, of `change_scores` and of `shown_by_array`, and for AMX pieces of
+    keys, pieces of values, and temporary values. While keys are split, `rows` and `tile` hold values that are not split
+    yet. The scores of few queries are in `rows`.
     """
     in_panels, wide, value_wide = -(-n_lanes // PANEL) * PANEL, in_steps(width) * STEP, in_steps(value_width) * STEP
     n_steps, in_tile = in_steps(n_keys), min(n_keys, TILE_KEYS)
@@ -67,6 +68,7 @@ def _room_sizes(n_lanes, n_keys, width, value_width):
         in_panels,
         3 * PANEL,
         CHANGE_ITEMS,
+        WORD_ITEMS,
         n_split * n_steps * STEP * wide // 2,
         n_split * n_steps * STEP * value_wide // 2,
         amx_room(value_wide) * (n_split > 0),
@@ -114,6 +116,7 @@ class _Room(NamedTuple):
     tops: int
     between: int
     noted: int
+    words: int
     k_pieces: int
     v_pieces: int
     weighing: int
@@ -139,11 +142,12 @@ def _room(array, n_lanes, n_keys, width, value_width):
     tops = _after(kept, sizes[6])
     between = _after(tops, sizes[7])
     noted = _after(between, sizes[8])
-    k_pieces = _after(noted, sizes[9])
-    v_pieces = _after(k_pieces, sizes[10])
-    weighing = _after(v_pieces, sizes[11])
+    words = _after(noted, sizes[9])
+    k_pieces = _after(words, sizes[10])
+    v_pieces = _after(k_pieces, sizes[11])
+    weighing = _after(v_pieces, sizes[12])
     return _Room(
-        panels, rows, tile, keys, values, sums, kept, tops, between, noted, k_pieces, v_pieces, weighing
+        panels, rows, tile, keys, values, sums, kept, tops, between, noted, words, k_pieces, v_pieces, weighing
     )  # fmt: skip
 
 
@@ -183,7 +187,7 @@ def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, roo
     if HAS_AMX_TILES and block.pieces > 0:
         joined, p, key, are_small = join_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags)
         round_small_to_zero()
-        add_keys_by_amx(block, joined, change, room.weighing, room.between, room.noted, factor, is_kept)
+        add_keys_by_amx(block, joined, change, room.weighing, room.between, room.noted, room.words, factor, is_kept)
         return joined.n, p, key, are_small
     n, p, key = add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept)
     return n, p, key, False

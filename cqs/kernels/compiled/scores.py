@@ -21,7 +21,7 @@ _KEYS_BYTES, _ADDRESS_BYTES = TILE_KEYS * ITEM, 8
 CHANGE_ITEMS = PANEL * (_ADDRESS_BYTES + _KEYS_BYTES) // ITEM  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 10)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 12)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
 
@@ -35,7 +35,7 @@ def change_of_head(change, of_heads, slopes, head):
     return Change(
         change.is_made, change.factor, change.cap, slope, of_heads[head, 2], of_heads[head, 0],
         change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
-        change.bias_head, of_slopes,
+        change.bias_head, of_slopes, of_heads[head, 3], change.mask_row,
     )  # fmt: skip
 
 

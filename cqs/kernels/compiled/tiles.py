@@ -22,6 +22,7 @@ from .hiding import (
     seen_part,
     seen_where,
 )
+from .mask_array import hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
 from .prefetching import span_of
@@ -159,18 +160,19 @@ def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
 
 
 @inlined
-def _change_and_hide_rows(panel, keys, key, n, seen, change, room):
+def _change_and_hide_rows(panel, keys, key, n, seen, shown, change, room):
     """Apply changes and the mask to the rows of `score_few`. For a mask, which few tiles need, they become a tile."""
     key_token, n_rows, n_lanes, tile = keys.token + key, panel.n_rows, panel.n_lanes, room.tile
     for j in range(n_lanes if change.is_made else 0):
         token = read(panel.tokens + j % n_rows * TOKEN_BYTES, np.int64(0))
         change_row(change, room.rows + j * SCORE_ROW, n, key_token, token, j // n_rows, room.noted)
     first, stop = change.first_hash, change.end_hash
-    if first < stop or hides_any(key, n, keys, seen):
+    if first < stop or shown.words != 0 or hides_any(key, n, keys, seen):
         transpose_all(room.rows, SCORE_ROW, n_lanes, n, tile, ROW)
         if first < stop:
             hide_at_random(change.state, first, stop, tile, n, key_token, panel.tokens, n_rows, 0, n_lanes, room.noted)
         hide(tile, key, n, keys, seen, n_rows, 0, n_lanes, room.between)
+        hide_by_array(tile, shown, n_lanes)
         transpose_all(tile, ROW, n, n_lanes, room.rows, SCORE_ROW)
 
 
@@ -228,6 +230,8 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     """Add the keys of one tile to the sums of a panel, and prefetch the next."""
     seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, room.between)
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
+    shown = shown_by_array(change, panel, keys.token + key, n, room.words)
+    key, n = key + shown.first, shown.n
     if n <= 0:
         return
     k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
@@ -235,7 +239,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     if is_of_few(panel):
         tile, of_lane, of_key = room.rows, SCORE_ROW, ITEM
         score_few(k, keys.k_row, keys.k_type, n, panel.queries, n_lanes, panel.depth, tile, k_ahead)
-        _change_and_hide_rows(panel, keys, key, n, seen, change, room)
+        _change_and_hide_rows(panel, keys, key, n, seen, shown, change, room)
         grew = _weigh_rows(tile, n, n_lanes, factor, panel.tops, totals, factors)
     else:
         tile, of_lane, of_key, n_vectors = room.tile, ITEM, ROW, -(-n_lanes // LANES)
@@ -245,6 +249,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
         if change.is_made:
             change_scores(change, tile, n, keys.token + key, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
         hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
+        hide_by_array(tile, shown, n_lanes)
         grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
     if grew != 0:
         rescale(panel, factors, grew, is_kept)

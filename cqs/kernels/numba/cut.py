@@ -194,7 +194,7 @@ def cut_of(
 ) -> CallCut:
     """Return the `CallCut` of queries `(*B, H, T, D)` and chunks whose values are `(*B, G, s, E)`, for any s."""
     shape = shape_of_call(q_shape, kv_shape, sizes, itemsize, region)
-    return CallCut(shape, Variation(region, entries, q_shape[-3]), sizes, block_bytes, pieces, most_work)
+    return CallCut(shape, Variation(region, entries, q_shape[:-2]), sizes, block_bytes, pieces, most_work)
 
 
 last_cut_of = lru_cache(maxsize=64)(cut_of)  # cached, for calls that are `worth_remembering`

@@ -1,7 +1,7 @@
 """Masks and scores that vary between the batch entries and heads of one call of the compiled loops.
 
 A call takes about a millisecond of Python, in which the loops compute a hundred heads of 32 tokens. So heads share a
-call even if they differ. Each has its own bias, slope and random pairs, and a table has blocks of rows for each mask.
+call even if they differ. Each has its own bias, slope, array and random pairs, and a table has blocks for each mask.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
-from cqs.kernels.numba.masks import without_hidden_keys, without_random_pairs
+from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_random_pairs
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
 from cqs.kernels.numba.scores import Changes, changes_of, no_changes
 from cqs.kernels.numba.seen import BlockTables
@@ -40,6 +40,7 @@ class _Parts(NamedTuple):
 
     tabled: Region
     random: RandomPairs | None
+    array: Booleans | None
     hidden_keys: Booleans
     masks: Sequence[Index]
 
@@ -54,28 +55,29 @@ class Variation:
         Region of the call.
     entries : tuple of Index
         First head of each batch entry of the call. Empty if the region is the same for all heads; see `Region.at`.
-    n_heads : int
-        Number of query heads of each batch entry.
+    heads : tuple of int
+        Shape `(*B, H)` of the query heads of the call.
     """
 
     region: Region
     entries: tuple[Index, ...]
-    n_heads: int
+    heads: tuple[int, ...]
 
     @lazy_property
     def _parts(self) -> _Parts:
         region, random = without_random_pairs(self.region)
+        region, array = without_array(region, prod(self.heads))
         mask, masks = region.mask, self.entries
         if masks and prod(mask.lead[-1:]) > 1:
-            masks = tuple((*batch, first + h) for *batch, first in masks for h in range(self.n_heads))
+            masks = tuple((*batch, first + h) for *batch, first in masks for h in range(self.heads[-1]))
         if masks and (len(masks) == 1 or prod(mask.lead) == 1):
             region, masks = replace(region, mask=mask.at(masks[0])), ()
         region, hidden_keys = without_hidden_keys(region)
-        return _Parts(region, random, hidden_keys, masks)
+        return _Parts(region, random, array, hidden_keys, masks)
 
     @property
     def tabled(self) -> Region:
-        """The region that tables describe: without random pairs and `hidden_keys`, which the loops apply."""
+        """The region that tables describe: without random pairs, an array and `hidden_keys`, which the loops apply."""
         return self._parts.tabled
 
     @property
@@ -116,9 +118,9 @@ class Variation:
             return no_changes(factor.dtype)
         heads = None
         if self.entries:
-            heads = np.array(self.entries, np.int64).repeat(self.n_heads, axis=0)
-            heads[:, -1] += np.tile(np.arange(self.n_heads), len(self.entries))
-        return changes_of(self.tabled, self._parts.random, heads, factor)
+            heads = np.array(self.entries, np.int64).repeat(self.heads[-1], axis=0)
+            heads[:, -1] += np.tile(np.arange(self.heads[-1]), len(self.entries))
+        return changes_of(self.tabled, self._parts.random, self._parts.array, heads, factor)
 
     def masks_together(self, tables: BlockTables, n_blocks: int) -> int:
         """Return how many of `masks` fit in one table within the limits of `tables`; 0 if not even one does."""

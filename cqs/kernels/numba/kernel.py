@@ -253,14 +253,15 @@ class _Call:
     def factors(self) -> tuple[np.floating, np.floating, float]:
         """Factors for the queries, for scores as exponents of 2, and for scores as exponents of e."""
         of_queries, of_scores = factors(self.scale, self.dtype)
-        if self.cut.variation.tabled.scores is not None:  # changed scores include the scale already
+        if self.changes.are_made:  # changed scores include the scale already
             return of_queries, REALS[self.dtype](log2(e)), 1.0
         return of_queries, of_scores, abs(self.scale / float(of_queries))
 
     @lazy_property
     def changes(self) -> Changes:
         """How scores are changed."""
-        return self.cut.variation.changes(REALS[self.dtype](abs(self.scale / float(self.factors[0]))))
+        of_queries, _ = factors(self.scale, self.dtype)
+        return self.cut.variation.changes(REALS[self.dtype](abs(self.scale / float(of_queries))))
 
     @lazy_property
     def arrays(self) -> tuple[Integers, Integers]:

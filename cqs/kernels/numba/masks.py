@@ -1,4 +1,4 @@
-"""Parts of a mask that the compiled kernel applies by itself: keys hidden from all queries, and random pairs.
+"""Parts of a mask that the compiled kernel applies by itself: keys hidden from all queries, arrays, random pairs.
 
 The rest of the mask, such as a window, then has simple tables. Otherwise each pair would have a flag of its own.
 """
@@ -9,15 +9,19 @@ from math import prod
 import numpy as np
 
 from cqs.kernels.region import Region
-from cqs.masks import And, Dense, Mask
+from cqs.masks import And, Coverage, Dense, Mask
 from cqs.masks.algebra import intersection
 from cqs.masks.random_pairs import RandomPairs
+from cqs.schedule.scratch import PANEL, TILE_KEYS
 from cqs.scores import Scores
 from cqs.types import Booleans
 
-__all__ = ["without_hidden_keys", "without_random_pairs"]
+__all__ = ["without_array", "without_hidden_keys", "without_random_pairs"]
 
 _NO_KEYS = np.empty(0, bool)
+_SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
+_TABLE_READINGS, _ROW_PAIRS = 2, 30_000  # tables take as long as reading all pairs so often, and so many for each row
+_SAMPLES, _STEP = 34, 21
 
 
 def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
@@ -39,6 +43,51 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
     return replace(region, mask=intersection(rest)), np.logical_not(seen, out=seen)
 
 
+def without_array(region: Region, n_heads: int) -> tuple[Region, Booleans | None]:
+    """Return a region without the first array of its mask that the loops should read, and that array, or None.
+
+    The loops find its rows and columns as they find those of a bias. So the region then has `scores`. `n_heads` are
+    the query heads of all batch entries of the call.
+    """
+    parts = [] if region.mask.has_edges else _parts(region.mask)
+    for n, part in enumerate(parts):
+        if isinstance(part, Dense) and _is_readable(part.array, region) and _is_worth_reading(part, region, n_heads):
+            return _without(region, parts, n), part.array
+    return region, None
+
+
+def _is_readable(array: Booleans, region: Region) -> bool:
+    """Return whether keys are adjacent in an array, and it has all tokens. The loops read by address."""
+    T, S = array.shape[-2:]
+    has_tokens = all(run.stop <= T for run in region.queries) and region.key_hull.stop <= S
+    return array.strides[-1] == 1 and array.size > 0 and has_tokens
+
+
+def _is_worth_reading(mask: Dense, region: Region, n_heads: int) -> bool:
+    """Return whether reading an array is faster than tables.
+
+    Each head reads all of its pairs. Tables take longer to make, but serve all heads that share the array, and cost
+    nothing more where tiles are full or empty.
+    """
+    is_short = region.n_rows * region.n_columns <= _SHORT_PAIRS
+    if mask.array.strides[-2] == 0:  # else `without_hidden_keys` is faster, even with a call for each batch entry
+        return is_short and prod(mask.lead) > 1
+    if not region.is_masked:
+        return False
+    n_sharing = n_heads // prod(mask.lead)
+    return is_short or (n_sharing - _TABLE_READINGS) * region.n_columns < _ROW_PAIRS or _is_irregular(mask, region)
+
+
+def _is_irregular(mask: Dense, region: Region) -> bool:
+    """Return whether more than a quarter of some tiles of the first head are partly visible."""
+    of_head, n_partial = mask.at((0,) * len(mask.lead)), 0
+    for n in range(_SAMPLES):  # a Fibonacci lattice, which is spread evenly
+        row, column = region.n_rows * n // _SAMPLES, region.n_columns * (n * _STEP % _SAMPLES) // _SAMPLES
+        *_, queries, keys = next(region.rectangles(range(row, row + PANEL), [range(column, column + TILE_KEYS)]))
+        n_partial += of_head.classify(queries, keys) is Coverage.PARTIAL
+    return n_partial > _SAMPLES // 4
+
+
 def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
     """Return a region without the first part of its mask that is random, and that part; None if there is no such part.
 
@@ -47,9 +96,12 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
     parts = [] if region.mask.has_edges else _parts(region.mask)
     for n, part in enumerate(parts):
         if isinstance(part, RandomPairs):
-            rest = intersection(parts[:n] + parts[n + 1 :])
-            return replace(region, mask=rest, scores=region.scores or Scores()), part
+            return _without(region, parts, n), part
     return region, None
+
+
+def _without(region: Region, parts: list[Mask], n: int) -> Region:
+    return replace(region, mask=intersection(parts[:n] + parts[n + 1 :]), scores=region.scores or Scores())
 
 
 def _parts(mask: Mask) -> list[Mask]:

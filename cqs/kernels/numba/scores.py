@@ -12,7 +12,7 @@ from cqs.kernels.region import Region
 from cqs.masks.random_pairs import RandomPairs
 from cqs.problem import dtype_name
 from cqs.scores import ALiBi, Relative, Scores, numbers_of
-from cqs.types import Integers
+from cqs.types import Booleans, Integers
 
 __all__ = ["REALS", "Change", "Changes", "changes_of", "is_compiled", "no_changes", "offsets_of"]
 
@@ -25,7 +25,7 @@ REALS: dict[str, type[np.floating]] = {"float32": np.float32, "float64": np.floa
 class Change(NamedTuple):
     """How the scores of one call are changed."""
 
-    is_made: bool  # whether scores are changed at all
+    is_made: bool  # whether scores are changed, other than by `mask`
     factor: np.floating  # turns products into scores
     cap: np.floating  # soft cap; 0 for none
     slope: np.floating  # ALiBi slope, which is multiplied by the distance of query and key; 0 for none
@@ -39,6 +39,8 @@ class Change(NamedTuple):
     end_hash: int = 0
     bias_head: int = 0  # stride between heads that are computed together, in bytes; 0 if they share a bias
     slopes: int = 0  # address of their ALiBi slopes; 0 if all have `slope`
+    mask: int = 0  # address of a boolean array that hides pairs, for the first query and key; 0 for none
+    mask_row: int = 0  # its stride between queries in bytes; keys are adjacent
 
 
 class Changes(NamedTuple):
@@ -48,12 +50,12 @@ class Changes(NamedTuple):
     ----------
     first : tuple
         Fields of the `Change` of the first head, as a plain tuple, whose type Numba finds out faster.
-    of_heads : int64, `(heads, 3)`
-        `Change.bias`, `Change.state` and `Change.offset` of the heads of all batch entries. Empty if they are the same.
+    of_heads : int64, `(heads, 4)`
+        `bias`, `state`, `offset` and `mask` of the `Change` of the heads of all entries. Empty if they are the same.
     slopes : array, `(heads,)`
         `Change.slope` of these heads. Empty without ALiBi.
     tokens : int64, `(T,)`
-        Token numbers of the rows. Empty if scores are not changed.
+        Token numbers of the rows. Empty if nothing is changed or hidden here.
     """
 
     first: tuple[object, ...]
@@ -61,13 +63,18 @@ class Changes(NamedTuple):
     slopes: npt.NDArray[np.floating]
     tokens: Integers
 
+    @property
+    def are_made(self) -> bool:
+        """`Change.is_made`."""
+        return bool(self.first[0])
+
 
 @cache
 def no_changes(dtype: np.dtype[np.floating]) -> Changes:
     """Return the `Changes` that leave scores of this dtype as they are."""
     real = dtype.type
     change = Change(False, real(1), real(0), real(0))
-    return Changes(tuple(change), np.empty((0, 3), np.int64), np.empty(0, real), np.empty(0, np.int64))
+    return Changes(tuple(change), np.empty((0, 4), np.int64), np.empty(0, real), np.empty(0, np.int64))
 
 
 def is_compiled(region: Region | None) -> bool:
@@ -94,7 +101,9 @@ def is_compiled(region: Region | None) -> bool:
     )
 
 
-def changes_of(region: Region, random: RandomPairs | None, heads: Integers | None, factor: np.floating) -> Changes:
+def changes_of(
+    region: Region, random: RandomPairs | None, array: Booleans | None, heads: Integers | None, factor: np.floating
+) -> Changes:
     """Return the changes of scores in the form that compiled loops take.
 
     Parameters
@@ -103,8 +112,10 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
         Region with scores, which `is_compiled` accepts for each head.
     random : RandomPairs or None
         Random mask that the loops apply as the last change.
+    array : bool, `(..., T, S)`, or None
+        Mask that the loops read; see `without_array`.
     heads : int64, `(n, axes)`, or None
-        Indices of all heads of the call into `(*B, H)`; None if scores and `random` are those of one head.
+        Indices of all heads of the call into `(*B, H)`; None if scores and masks are those of one head.
     factor : float32 or float64
         Factor that turns products into scores, in the dtype of the sums.
     """
@@ -114,10 +125,14 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
     states = [0] if random is None else random.states(np.zeros((1, 1), np.int64) if heads is None else heads)
     hashes = range(0) if random is None else random.hidden_hashes
     first = first._replace(state=int(states[0]), first_hash=hashes.start, end_hash=hashes.stop)
+    if array is not None:
+        is_made = random is not None or scores.softcap is not None or scores.bias is not None
+        first = first._replace(is_made=is_made, mask=array.__array_interface__["data"][0], mask_row=array.strides[-2])
     if heads is None:
         return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)
-    of_heads, slopes = np.empty((len(heads), 3), np.int64), np.empty(0, factor.dtype)
+    of_heads, slopes = np.empty((len(heads), 4), np.int64), np.empty(0, factor.dtype)
     of_heads[:, 0], of_heads[:, 1], of_heads[:, 2] = first.bias, states, first.offset
+    of_heads[:, 3] = 0 if array is None else first.mask + offsets_of(array, array.ndim - 2, heads)
     if isinstance(scores.bias, ALiBi):
         slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
         if not isinstance(scores.bias.offset, int):
@@ -130,7 +145,7 @@ def changes_of(region: Region, random: RandomPairs | None, heads: Integers | Non
     return Changes(tuple(first), of_heads, slopes, region.query_tokens)
 
 
-def offsets_of(array: npt.NDArray[np.floating], n_axes: int, heads: Integers) -> Integers:
+def offsets_of(array: npt.NDArray[np.generic], n_axes: int, heads: Integers) -> Integers:
     """Return the offsets of some heads in bytes, in an array whose first `n_axes` broadcast to `(*B, H)`."""
     strides = [stride if n > 1 else 0 for n, stride in zip(array.shape[:n_axes], array.strides, strict=False)]
     return heads[:, heads.shape[1] - n_axes :] @ np.array(strides, np.int64)

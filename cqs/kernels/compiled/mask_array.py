@@ -1,0 +1,125 @@
+"""A boolean array as a mask, read from where it is. Each lane's part of a tile becomes a few words of bits.
+
+The array has a row for each query, and a tile has one for each key. Words need no transposition: a vector has a word of
+each lane, and the same bit of all of them belongs to one row of the tile.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+from llvmlite import ir
+from numba import int64, types, void
+from numba.extending import intrinsic, register_jitable
+
+from cqs.schedule.scratch import PANEL, TILE_KEYS
+
+from .decorators import linked
+from .number import ITEM, as_real
+from .reading import ROW, TOKEN_BYTES, padded, read, write
+from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
+
+__all__ = ["WORD_ITEMS", "Shown", "hide_by_array", "shown_by_array"]
+
+_BITS, _WORD_BYTES = 32, 4
+_WORD, _WORD_ROW = ir.IntType(_BITS), PANEL * _WORD_BYTES
+WORD_ITEMS = -(-TILE_KEYS // _BITS) * _WORD_ROW // ITEM  # size of the buffer for the words of a tile, in numbers
+_NOTHING = as_real(-np.inf)
+
+
+class Shown(NamedTuple):
+    """The keys of a tile from the first that any lane sees to the last."""
+
+    first: int  # counted from the first key of the tile
+    n: int
+    words: int  # address of bits for all keys of the tile, uint32 `(3, 64)`; 0 if no pair of the tile is hidden
+
+
+_SHOWN_TYPE = types.NamedUniTuple(int64, len(Shown._fields), Shown)
+
+
+@intrinsic
+def _load_word(typing, address):
+    """Return 32 consecutive booleans as bits, the first as the lowest."""
+
+    def generate(_, builder, __, args):
+        kind = ir.VectorType(ir.IntType(8), _BITS)
+        booleans = builder.load(pointer(builder, args[0], kind), align=1)
+        bits = builder.icmp_unsigned("!=", booleans, ir.Constant(kind, None))
+        return builder.zext(builder.bitcast(bits, _WORD), args[0].type)
+
+    return int64(int64), generate
+
+
+@register_jitable
+def _word(row, first, end):
+    """Return up to 32 booleans of a row as bits. Nothing is read before the row, or from `end` on."""
+    if end >= _BITS:
+        return _load_word(row + end - _BITS) >> (first + _BITS - end)
+    word = 0
+    for i in range(end):
+        word |= np.int64(read(row + i, np.uint8(0)) != 0) << i
+    return word
+
+
+@intrinsic
+def _highest_bit(typing, word):
+    def generate(_, builder, __, args):
+        return builder.sub(args[0].type(63), builder.ctlz(args[0], ir.IntType(1)(0)))
+
+    return int64(int64), generate
+
+
+@linked(_SHOWN_TYPE(*[int64] * 8))
+def _read_words(array, row_bytes, n_keys, tokens, n_rows, lane, n_lanes, words):
+    least, most, is_mixed = n_keys, -1, False
+    for first in range(0, n_keys, _BITS):  # the outer loop, so that more rows wait for memory at the same time
+        end, row, of_lanes = min(first + _BITS, n_keys), lane % n_rows, words + first // _BITS * _WORD_ROW
+        some, every = 0, -1
+        for j in range(n_lanes):
+            word = _word(array + read(tokens + row * TOKEN_BYTES, np.int64(0)) * row_bytes, first, end)
+            write(np.uint32(word), of_lanes + j * _WORD_BYTES)
+            some, every, row = some | word, every & word, row + 1 if row + 1 < n_rows else 0
+        for j in range(n_lanes, padded(n_lanes)):
+            write(np.uint32(0), of_lanes + j * _WORD_BYTES)
+        is_mixed |= every != (1 << (end - first)) - 1
+        if some != 0:
+            least, most = min(least, first + _highest_bit(some & -some)), first + _highest_bit(some)
+    return Shown(least, max(most + 1 - least, 0), words if is_mixed else 0)
+
+
+@register_jitable
+def shown_by_array(change, panel, key_token, n_keys, words):
+    """Return what the array of a `Change` shows a panel of at most `TILE_KEYS` keys; all if there is no array.
+
+    `key_token` is the token number of the first key, and `words` a buffer for `WORD_ITEMS` numbers.
+    """
+    if change.mask == 0:
+        return Shown(0, n_keys, 0)
+    array = change.mask + key_token
+    return _read_words(array, change.mask_row, n_keys, panel.tokens, panel.n_rows, panel.lane, panel.n_lanes, words)
+
+
+@intrinsic
+def _where_set(typing, words, bit, this, that):
+    """Return `this` in lanes whose word, one of `LANES` consecutive ones, has a bit set, and `that` in the others."""
+
+    def generate(_, builder, __, args):
+        kind = ir.VectorType(_WORD, LANES)
+        zeros, one = ir.Constant(kind, None), builder.shl(_WORD(1), builder.trunc(args[1], _WORD))
+        ones = builder.shuffle_vector(builder.insert_element(zeros, one, _WORD(0)), zeros, zeros)
+        bits = builder.and_(builder.load(pointer(builder, args[0], kind), align=1), ones)
+        return builder.select(builder.icmp_unsigned("!=", bits, zeros), args[2], args[3])
+
+    return VECTOR_TYPE(int64, int64, VECTOR_TYPE, VECTOR_TYPE), generate
+
+
+@linked(void(int64, _SHOWN_TYPE, int64))
+def hide_by_array(tile, shown, n_lanes):
+    """Set hidden scores to -inf, in a tile that begins with the first key of `shown`."""
+    for i in range(shown.n if shown.words != 0 else 0):
+        word, bit = divmod(shown.first + i, _BITS)
+        for n in range(PANEL // LANES):  # a constant, so that the loop is unrolled
+            if n * LANES < n_lanes:
+                words = shown.words + word * _WORD_ROW + n * LANES * _WORD_BYTES
+                place = tile + i * ROW + n * VECTOR_BYTES
+                store(_where_set(words, bit, load(place), spread(_NOTHING)), place)
