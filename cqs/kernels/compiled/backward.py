@@ -20,7 +20,7 @@ from .decorators import compiled, inlined, linked
 from .dots import are_few
 from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
-from .mask_array import WORD_ITEMS
+from .mask_array import WORD_ITEMS, array_hides_all
 from .number import ITEM, REAL, as_real
 from .reading import (
     COPIED,
@@ -179,6 +179,18 @@ def _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key):
     return k, v
 
 
+@inlined
+def _block(room, n_rows, n_heads, n_together, depth, value_depth, tokens):
+    """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
+    n_lanes, levels = n_heads * n_rows, address_of(room[8])
+    dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if are_few(max(n_heads, n_together) * n_rows, depth) else 0
+    return Block(
+        n_rows, n_lanes, padded(-(-n_lanes // -(-n_lanes // PANEL))), depth, value_depth, address_of(room[0]),
+        address_of(room[1]), address_of(room[2]), address_of(room[3]), address_of(room[7]), levels,
+        levels + room[8].size // 2 * ITEM, tokens, dots,
+    )  # fmt: skip
+
+
 _ROOM = types.UniTuple(REAL[::1], 11)
 
 
@@ -245,7 +257,7 @@ def differentiate(
     (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
     dk, dv, kept = address_of(sums[0]), address_of(sums[1]), dq_sums + room[7].size // 2 * ITEM
-    levels, noted, scratch = address_of(room[8]), address_of(room[9]), address_of(room[10])
+    noted, scratch = address_of(room[9]), address_of(room[10])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
     flags = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts))
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
@@ -260,14 +272,9 @@ def differentiate(
             head_sums[:], sums[2][:] = _ZERO, _ZERO
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
-            n_lanes = items[item, 3] * n_rows
-            n_panels = -(-n_lanes // PANEL)
-            block = Block(
-                n_rows, n_lanes, padded(-(-n_lanes // n_panels)), depth, value_depth, address_of(room[0]),
-                address_of(room[1]), address_of(room[2]), address_of(room[3]), dq_sums, levels,
-                levels + room[8].size // 2 * ITEM, address_of(tokens) + first_row * tokens.itemsize,
-                tiles + 3 * TILE_KEYS * ROW if are_few(max(n_lanes, n_together * n_rows), depth) else 0,
-            )  # fmt: skip
+            of_rows = address_of(tokens) + first_row * tokens.itemsize
+            block = _block(room, n_rows, items[item, 3], n_together, depth, value_depth, of_rows)
+            n_panels = -(-block.n_lanes // PANEL)
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:
                 fill(dq_sums, n_sums, _ZERO)
@@ -278,6 +285,8 @@ def differentiate(
                 seen, hidden_at = seen_where(kind, pieces[p, 4], flags), hidden_where(chunk, first, flags)
                 for key in range(0, n_in_piece, most_keys):
                     n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
+                    if array_hides_all(changing, block, pieces[p, 5] + key, n_here):
+                        continue
                     k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
                     k, v = _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key)
                     next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)

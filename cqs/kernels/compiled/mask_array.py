@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 from llvmlite import ir
-from numba import int64, types, void
+from numba import boolean, int64, types, void
 from numba.extending import intrinsic, register_jitable
 
 from cqs.schedule.scratch import PANEL, TILE_KEYS
@@ -18,7 +18,7 @@ from .number import ITEM, as_real
 from .reading import ROW, TOKEN_BYTES, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
 
-__all__ = ["WORD_ITEMS", "Shown", "hide_by_array", "shown_by_array"]
+__all__ = ["WORD_ITEMS", "Shown", "array_hides_all", "hide_by_array", "shown_by_array"]
 
 _BITS, _WORD_BYTES = 32, 4
 _WORD, _WORD_ROW = ir.IntType(_BITS), PANEL * _WORD_BYTES
@@ -59,6 +59,23 @@ def _word(row, first, end):
     for i in range(end):
         word |= np.int64(read(row + i, np.uint8(0)) != 0) << i
     return word
+
+
+@linked(boolean(*[int64] * 5))
+def _are_false(array, row_bytes, n_keys, tokens, n_rows):
+    for row in range(n_rows - 1, -1, -1):  # later queries usually see more
+        booleans, some = array + read(tokens + row * TOKEN_BYTES, np.int64(0)) * row_bytes, 0
+        for first in range(0, n_keys - _BITS, _BITS):
+            some |= _load_word(booleans + first)
+        if some | _word(booleans, max(n_keys - _BITS, 0), n_keys) != 0:
+            return False
+    return True
+
+
+@register_jitable
+def array_hides_all(change, block, key_token, n_keys):
+    """Return whether the array of a `Change` hides some keys from all rows of a block. They need not be copied then."""
+    return change.mask != 0 and _are_false(change.mask + key_token, change.mask_row, n_keys, block.tokens, block.n_rows)
 
 
 @intrinsic

@@ -22,7 +22,7 @@ from .hiding import (
     seen_part,
     seen_where,
 )
-from .mask_array import hide_by_array, shown_by_array
+from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
 from .prefetching import span_of
@@ -283,7 +283,7 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     n, kind, hidden = k_rows.n, runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags)
     next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
     hidden_here = hidden + key if hidden != 0 else 0
-    if not are_hidden(hidden_here, n):
+    if not (are_hidden(hidden_here, n) or array_hides_all(change, block, runs[p, 5] + key, n)):
         k = readable(k_rows, room.keys, block.depth, _access(block, k_rows))
         # for few queries, a copy would take a fifth of the time
         is_cleared = not are_few(block.n_lanes, block.depth) and is_any_hidden(hidden_here, n)
