@@ -2,7 +2,7 @@
 
     python benchmarks/mask_arrays.py         # a table, and benchmarks/results/mask_arrays-<CPU>-<BLAS kernel>.json
 
-It needs PyTorch, and takes five minutes. Contestants take turns as in cpu.py; figures are medians over rounds.
+It needs PyTorch, and takes four minutes. Contestants take turns as in cpu.py; figures are medians over rounds.
 """
 
 import argparse
