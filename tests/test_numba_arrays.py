@@ -16,7 +16,7 @@ from cqs.backward.numba import Call
 from cqs.kernels import Region
 from cqs.kernels.numba import kernel
 from cqs.kernels.numba.masks import without_array
-from cqs.masks import Causal, Dense, KeyLengths, NoMask, Random, SlidingWindow
+from cqs.masks import Causal, Dense, KeyLengths, Mask, NoMask, Random, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -48,7 +48,7 @@ def check(q: np.ndarray, k: np.ndarray, v: np.ndarray, workers: int = 1, **optio
 
 @given(
     lead=st.sampled_from([(), (4,), (2, 1), (2, 4)]),
-    T=st.sampled_from([1, 3, 17, 70]),
+    T=st.sampled_from([1, 3, 17, 70, 200]),
     S=st.integers(2, 230),
     share=st.sampled_from([0.002, 0.5, 0.998]),
     other=st.sampled_from([NoMask(), Causal([100, 5]), SlidingWindow(20, 70), KeyLengths(2), Random(0.3)]),
@@ -59,6 +59,18 @@ def check(q: np.ndarray, k: np.ndarray, v: np.ndarray, workers: int = 1, **optio
 def test_both_passes_are_exact(lead, T, S, share, other, scores, dtype, workers) -> None:
     seen = np.random.default_rng(S).random((*lead, T, S + 1)) < share
     check(*inputs(T, S, dtype), workers, mask=Dense(seen[..., ::-1, 1:]) & other, **scores)
+
+
+@pytest.mark.parametrize("rule", [Causal(), SlidingWindow(64)], ids=str)
+def test_tiles_that_a_rule_hides_from_some_panels_of_a_block_stay_hidden(rule: Mask) -> None:
+    q, k, v = (x[0, :2] for x in inputs(256, 256))
+    check(q, k, v, mask=Dense(np.random.default_rng(0).random((256, 256)) < 0.9) & rule)
+
+
+def test_missing_values_of_each_batch_entry_need_no_array_code() -> None:
+    (q, k, v), known = inputs(20, 3000, "float64"), np.random.default_rng(0).random((2, 1, 1, 3000)) < 0.8
+    missing = (np.where(known.mT, x, np.nan) for x in (k, v))
+    np.testing.assert_equal(both_passes(q, *missing, mask=known), both_passes(q, k, v, mask=known))
 
 
 def test_each_bit_belongs_to_its_key() -> None:
@@ -93,8 +105,8 @@ def test_nothing_is_read_outside_of_a_mask_or_a_bias(S: int) -> None:
             check(*inputs(9, S), **{name: part.reshape(9, S)})
 
 
-def is_read(array: np.ndarray, n_heads: int = 1, **tokens) -> bool:
-    region = replace(Region.whole(*array.shape[-2:], Dense(array)), **tokens)
+def is_read(array: np.ndarray, n_heads: int = 1, **fields) -> bool:
+    region = replace(Region.whole(*array.shape[-2:], Dense(array)), **fields)
     return without_array(region, n_heads)[1] is not None
 
 
@@ -104,6 +116,11 @@ def test_arrays_are_not_read_if_addresses_would_be_wrong() -> None:
     assert not any(map(is_read, [seen.T, seen[:, ::-1], seen[:, ::2]]))
     assert not is_read(seen, queries=(range(51),))
     assert not is_read(seen, keys=(range(40, 51), range(9)))
+
+
+def test_a_subclass_is_asked_since_it_may_show_other_pairs() -> None:
+    seen = np.tri(50, dtype=bool)
+    assert not is_read(seen, mask=type("Own", (Dense,), {})(seen))
 
 
 def test_tables_are_made_if_many_heads_share_an_array_of_full_and_empty_tiles() -> None:

@@ -25,7 +25,7 @@ class Part(NamedTuple):
 
     heads: Integers  # `(n, 4)`: batch entry, key head, first query head, number of query heads
     blocks: Sequence[range]
-    share: int  # index of the accumulators in `targets`
+    share: int  # index of the accumulators in `Call.targets`
 
 
 def place_of(sums: Array, scores: Scores | None) -> tuple[int, int, int]:

@@ -16,16 +16,17 @@ _Key = tuple[range, range]  # the first and the last block tell the parts of a c
 
 
 class SharedTables:
-    """Makes the tables for the parts of a call, and keeps those of the first parts, up to `most_bytes`.
+    """Makes the tables for the parts of a call, and keeps those of the first parts, until they fill `most_bytes`.
 
-    Threads share tables, and only read them. The tables are the same whether or not they are kept.
+    Threads share tables, and only read them. The tables are the same whether or not they are kept. Each thread
+    may exceed the limit by one table, and the latest table is kept in any case.
     """
 
     def __init__(self, tables: BlockTables, most_bytes: int) -> None:
         self._tables, self._free_bytes, self._counting = tables, most_bytes, Lock()
         self._making: dict[_Key, Lock] = {}
         self._kept: dict[_Key, list[Tables]] = {}
-        self._last: dict[_Key, Tables] = {}
+        self._last: dict[_Key, Tables] = {}  # replaced and never changed, so it needs no lock
 
     def of(self, blocks: Sequence[range]) -> Iterator[Tables]:
         """Return the tables of some blocks. If another thread is making them to keep them, wait for it."""

@@ -65,6 +65,7 @@ LINE_BYTES = 64  # of a cache line
 LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
+_OF_A_LANE = 5  # numbers for the address of its bias in a tile, and for the bits of a boolean array
 _MANY_HEADS = 4  # key heads
 _MANY_EDGES = 1 << 14  # of all blocks of rows; from there on, most of the time for small tables is spent in Python
 _TABLE_COPIES = 4  # copies of a table about rows, while it is made and passed on
@@ -182,7 +183,7 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
     """
     wide = sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in (width, value_width))
     tiles, lanes = TILE_KEYS * (3 * PANEL + LONGEST_VECTOR), 2 * BACKWARD_LANES + 3 * PANEL
-    of_changes = PANEL * (1 + TILE_KEYS) + LONGEST_VECTOR**2
+    of_changes = PANEL * (TILE_KEYS + _OF_A_LANE)
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
     of_keys = (MOST_NUMBA_KEYS + n_keys) * wide + -(-n_keys // PAGE_KEYS)
     return itemsize * (4 * BACKWARD_LANES * wide + of_keys + tiles + lanes + of_changes) + gaps
@@ -317,9 +318,11 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     lanes = -(-min(most_lanes, call.shared * call.n_queries) // PANEL) * PANEL
     width, value_width = (-(-n // TILE_WIDTH) * TILE_WIDTH for n in (call.width, call.value_width))
     keys = min(most_lanes, MOST_NUMBA_KEYS, call.n_keys)
-    room = lanes * (width + 2 * value_width + 3) + PANEL * (2 * max(width, value_width) + 2 * TILE_KEYS + 5)
+    room = lanes * (width + 2 * value_width + 3) + PANEL * (
+        2 * max(width, value_width) + 2 * TILE_KEYS + 4 + _OF_A_LANE
+    )
     room += sum(max(keys * n, min(keys, TILE_KEYS) * (n + LINE_BYTES // a)) for n in (width, value_width))  # copies
-    room += LONGEST_VECTOR**2 + 12 * LONGEST_VECTOR
+    room += 13 * LONGEST_VECTOR  # to align buffers
     if most_lanes >= LEAST_SPLIT_LANES and a == 4:  # 16-bit pieces, in case the processor has AMX
         room += lanes * width // 2 + 3 * (keys + TILE_WIDTH) // 2 * (width + value_width)
         room += PANEL * (5 * TILE_KEYS + value_width + 3)

@@ -222,7 +222,7 @@ def seen_by_lanes(keys, n_rows, lane, n_lanes, between):
 def seen_part(seen, first, end):
     """Trim a range of keys to those that a lane may see, given `seen_by_lanes`. Return the first, and their number."""
     first = max(first, seen[0])
-    return first, min(end, seen[3]) - first
+    return first, max(min(end, seen[3]) - first, 0)
 
 
 @register_jitable

@@ -312,7 +312,7 @@ def attend(
         First row and end of the rows, first run and end of the runs.
     runs : int64, `(p, 6)`
         Runs of keys: chunk, first key in it, number of keys, kind (ALL_SEEN, BOUNDED or FLAGGED), offset in `bounds` or
-        `hidden`, token number of the first key. The last is used only if scores are changed.
+        `hidden`, token number of the first key. The last is used only by `change`.
     bounds : int32
         For BOUNDED runs, the first key that each row sees, and the end for each row, counted from the run's first key.
     hidden : bool

@@ -31,7 +31,7 @@ class Shown(NamedTuple):
 
     first: int  # counted from the first key of the tile
     n: int
-    words: int  # address of bits for all keys of the tile, uint32 `(3, 64)`; 0 if no pair of the tile is hidden
+    words: int  # address of bits for all keys of the tile, uint32 `(words, PANEL)`; 0 if the tile hides no pair
 
 
 _SHOWN_TYPE = types.NamedUniTuple(int64, len(Shown._fields), Shown)
@@ -88,7 +88,7 @@ def _highest_bit(typing, word):
 
 @linked(_SHOWN_TYPE(*[int64] * 8))
 def _read_words(array, row_bytes, n_keys, tokens, n_rows, lane, n_lanes, words):
-    least, most, is_mixed = n_keys, -1, False
+    least, most, is_mixed = TILE_KEYS, -1, False
     for first in range(0, n_keys, _BITS):  # the outer loop, so that more rows wait for memory at the same time
         end, row, of_lanes = min(first + _BITS, n_keys), lane % n_rows, words + first // _BITS * _WORD_ROW
         some, every = 0, -1

@@ -12,7 +12,7 @@ from .hashing import hide_at_random
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .prefetching import prefetch
 from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
-from .vectors import LANES, VECTOR_BYTES, add_transposed, larger, load, spread, store, times
+from .vectors import LANES, VECTOR_BYTES, add_transposed, larger, load, rounded_product, spread, store
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_row", "change_scores"]
 
@@ -61,7 +61,7 @@ def _subtract_distances(tile, n_keys, n_vectors, factor, slopes, distances):
         slope, from_first, key = load(slopes + offset), load(distances + offset), spread(_ZERO)
         for i in range(n_keys):
             place, distance = tile + i * ROW + offset, larger(from_first - key, key - from_first)
-            store(times(load(place), spread(factor)) - slope * distance, place)
+            store(rounded_product(load(place), spread(factor)) - slope * distance, place)
             key = key + spread(_ONE)
 
 
@@ -80,7 +80,7 @@ def _add_to_keys(tile, n_keys, n_vectors, factor, numbers):
     for offset in range(0, n_vectors * VECTOR_BYTES, VECTOR_BYTES):
         for i in range(n_keys):
             place = tile + i * ROW + offset
-            store(times(load(place), spread(factor)) + spread(read(numbers + i * ITEM, _ZERO)), place)
+            store(rounded_product(load(place), spread(factor)) + spread(read(numbers + i * ITEM, _ZERO)), place)
 
 
 @linked(void(CHANGE_TYPE, *[int64] * 7))

@@ -39,11 +39,11 @@ __all__ = [
     "load_float16",
     "load_vector",
     "pointer",
+    "rounded_product",
     "spread",
     "spread_value",
     "store",
     "sum_of",
-    "times",
     "transpose",
     "where_less",
 ]
@@ -188,7 +188,7 @@ def transpose(typing, source, source_row, target, target_row):
 
 @intrinsic
 def add_transposed(typing, places, offset, target, target_row, n_rows, factor):
-    """Multiply up to `LANES` rows by a factor as `times` does, and add those of the transpose of a square.
+    """Multiply up to `LANES` rows by a factor, round them, and add those of the transpose of a square.
 
     The rows of the square begin `offset` bytes after the `LANES` addresses that are stored at `places`.
     """
@@ -219,7 +219,7 @@ def _transposed(builder, rows):
 
 
 @intrinsic
-def times(typing, a, b):
+def rounded_product(typing, a, b):
     """Return the rounded product in each lane. Unlike `a * b`, it is never fused with an addition."""
     return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), lambda _, builder, __, args: builder.fmul(*args)
 

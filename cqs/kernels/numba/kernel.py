@@ -253,7 +253,7 @@ class _Call:
     def factors(self) -> tuple[np.floating, np.floating, float]:
         """Factors for the queries, for scores as exponents of 2, and for scores as exponents of e."""
         of_queries, of_scores = factors(self.scale, self.dtype)
-        if self.changes.are_made:  # changed scores include the scale already
+        if self.changes.are_made:  # changed scores include the scale already, which `weight_of` tells by log2(e)
             return of_queries, REALS[self.dtype](log2(e)), 1.0
         return of_queries, of_scores, abs(self.scale / float(of_queries))
 

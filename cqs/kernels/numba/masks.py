@@ -20,8 +20,9 @@ __all__ = ["without_array", "without_hidden_keys", "without_random_pairs"]
 
 _NO_KEYS = np.empty(0, bool)
 _SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
-_TABLE_READINGS, _ROW_PAIRS = 2, 30_000  # tables take as long as reading all pairs so often, and so many for each row
-_SAMPLES, _STEP = 34, 21
+_TABLE_READINGS = 2  # making tables takes as long as this many heads take to read the array
+_ROW_PAIRS = 30_000  # and for each row, as long as reading this many pairs
+_SAMPLES, _STEP = 34, 21  # Fibonacci numbers, whose lattice spreads samples evenly
 
 
 def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
@@ -33,7 +34,7 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
         return region, _NO_KEYS
     seen, rest, parts = np.ones(region.n_columns, bool), [], _parts(region.mask)
     for part in parts:
-        if isinstance(part, Dense) and part.array.size and part.array.strides[-2] == 0:
+        if type(part) is Dense and part.array.size and part.array.strides[-2] == 0:
             of_keys = part.array.reshape(part.array.shape[-2:])[0]
             seen &= np.concatenate([of_keys[keys.start : keys.stop] for keys in region.keys])
         else:
@@ -51,7 +52,7 @@ def without_array(region: Region, n_heads: int) -> tuple[Region, Booleans | None
     """
     parts = [] if region.mask.has_edges else _parts(region.mask)
     for n, part in enumerate(parts):
-        if isinstance(part, Dense) and _is_readable(part.array, region) and _is_worth_reading(part, region, n_heads):
+        if type(part) is Dense and _is_readable(part.array, region) and _is_worth_reading(part, region, n_heads):
             return _without(region, parts, n), part.array
     return region, None
 
@@ -70,8 +71,8 @@ def _is_worth_reading(mask: Dense, region: Region, n_heads: int) -> bool:
     nothing more where tiles are full or empty.
     """
     is_short = region.n_rows * region.n_columns <= _SHORT_PAIRS
-    if mask.array.strides[-2] == 0:  # else `without_hidden_keys` is faster, even with a call for each batch entry
-        return is_short and prod(mask.lead) > 1
+    if mask.array.strides[-2] == 0:  # `without_hidden_keys` is better: hidden values are cleared, and NaN costs nothing
+        return is_short and region.n_rows == 1 and prod(mask.lead[-1:]) > 1  # but it would need a call for each head
     if not region.is_masked:
         return False
     n_sharing = n_heads // prod(mask.lead)
@@ -81,7 +82,7 @@ def _is_worth_reading(mask: Dense, region: Region, n_heads: int) -> bool:
 def _is_irregular(mask: Dense, region: Region) -> bool:
     """Return whether more than a quarter of some tiles of the first head are partly visible."""
     of_head, n_partial = mask.at((0,) * len(mask.lead)), 0
-    for n in range(_SAMPLES):  # a Fibonacci lattice, which is spread evenly
+    for n in range(_SAMPLES):
         row, column = region.n_rows * n // _SAMPLES, region.n_columns * (n * _STEP % _SAMPLES) // _SAMPLES
         *_, queries, keys = next(region.rectangles(range(row, row + PANEL), [range(column, column + TILE_KEYS)]))
         n_partial += of_head.classify(queries, keys) is Coverage.PARTIAL

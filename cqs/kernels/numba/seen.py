@@ -294,7 +294,7 @@ class BlockTables:
         )
 
     def _token(self, piece: _Piece) -> int:
-        """Return the token number of a piece's first key, or 0 if scores are not changed."""
+        """Return the token number of a piece's first key, or 0 if the region has no `scores`."""
         return 0 if self.region.scores is None else next(self.region.key_runs(piece.columns))[1].start
 
 

@@ -94,7 +94,7 @@ class Tables(NamedTuple):
         First row of each block and the one after the last; its first piece and the one after the last.
     pieces : int64, `(m, 6)`
         Runs of keys: chunk, first key in it, number of keys, kind (ALL_SEEN, BOUNDED or FLAGGED), offset in `bounds` or
-        `hidden`, and the token number of the first key, which is 0 if scores are not changed.
+        `hidden`, and the token number of the first key, which is 0 if the region has no `scores`.
     bounds : int32
         For each BOUNDED piece, the first key that each row of the block sees and the one after the last, `(2, rows)`,
         counted from the first key of the piece.
