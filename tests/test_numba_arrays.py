@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 import cqs
 from cqs.backward.numba import Call
 from cqs.kernels import Region
+from cqs.kernels.compiled import mask_array
 from cqs.kernels.numba import kernel
 from cqs.kernels.numba.masks import without_array
 from cqs.masks import Causal, Dense, KeyLengths, Mask, NoMask, Random, SlidingWindow
@@ -63,8 +64,14 @@ def test_both_passes_are_exact(lead, T, S, share, other, scores, dtype, workers)
 
 @pytest.mark.parametrize("rule", [Causal(), SlidingWindow(64)], ids=str)
 def test_tiles_that_a_rule_hides_from_some_panels_of_a_block_stay_hidden(rule: Mask) -> None:
-    q, k, v = (x[0, :2] for x in inputs(256, 256))
-    check(q, k, v, mask=Dense(np.random.default_rng(0).random((256, 256)) < 0.9) & rule)
+    seen = np.random.default_rng(0).random((256, 256)) < 0.9
+    q, k, v = np.random.default_rng(1).standard_normal((3, 2, 256, 64), np.float32)
+    check(q, k, v, mask=Dense(seen) & rule)
+
+
+@pytest.mark.parametrize("n_keys", [0, -32, -200])
+def test_no_keys_are_shown_of_an_empty_range(n_keys: int) -> None:
+    assert mask_array._read_words(0, 0, n_keys, 0, 64, 0, 64, 0).n == 0
 
 
 def test_missing_values_of_each_batch_entry_need_no_array_code() -> None:
@@ -126,6 +133,7 @@ def test_a_subclass_is_asked_since_it_may_show_other_pairs() -> None:
 def test_tables_are_made_if_many_heads_share_an_array_of_full_and_empty_tiles() -> None:
     triangle = np.tri(2048, dtype=bool)
     assert not is_read(triangle, 32)
+    assert not is_read(np.kron(np.random.default_rng(0).random((32, 32)) < 0.5, np.ones((64, 64), bool)), 32)
     assert is_read(triangle, 4)
     assert is_read(np.stack([triangle] * 8), 32)
     assert is_read(triangle & (np.arange(2048) % 2 == 0), 32)

@@ -318,9 +318,8 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     lanes = -(-min(most_lanes, call.shared * call.n_queries) // PANEL) * PANEL
     width, value_width = (-(-n // TILE_WIDTH) * TILE_WIDTH for n in (call.width, call.value_width))
     keys = min(most_lanes, MOST_NUMBA_KEYS, call.n_keys)
-    room = lanes * (width + 2 * value_width + 3) + PANEL * (
-        2 * max(width, value_width) + 2 * TILE_KEYS + 4 + _OF_A_LANE
-    )
+    room = lanes * (width + 2 * value_width + 3)
+    room += PANEL * (2 * max(width, value_width) + 2 * TILE_KEYS + 4 + _OF_A_LANE)
     room += sum(max(keys * n, min(keys, TILE_KEYS) * (n + LINE_BYTES // a)) for n in (width, value_width))  # copies
     room += 13 * LONGEST_VECTOR  # to align buffers
     if most_lanes >= LEAST_SPLIT_LANES and a == 4:  # 16-bit pieces, in case the processor has AMX

@@ -12,7 +12,7 @@ from cqs.kernels.region import Region
 from cqs.masks import And, Coverage, Dense, Mask
 from cqs.masks.algebra import intersection
 from cqs.masks.random_pairs import RandomPairs
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.scratch import PANEL
 from cqs.scores import Scores
 from cqs.types import Booleans
 
@@ -84,7 +84,8 @@ def _is_irregular(mask: Dense, region: Region) -> bool:
     of_head, n_partial = mask.at((0,) * len(mask.lead)), 0
     for n in range(_SAMPLES):
         row, column = region.n_rows * n // _SAMPLES, region.n_columns * (n * _STEP % _SAMPLES) // _SAMPLES
-        *_, queries, keys = next(region.rectangles(range(row, row + PANEL), [range(column, column + TILE_KEYS)]))
+        rows, columns = (range(x - x % PANEL, x - x % PANEL + PANEL) for x in (row, column))  # aligned like blocks
+        *_, queries, keys = next(region.rectangles(rows, [columns]))
         n_partial += of_head.classify(queries, keys) is Coverage.PARTIAL
     return n_partial > _SAMPLES // 4
 
