@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from llvmlite import ir
 from numba import boolean, int64, types, void
+from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
 from numba.extending import intrinsic, register_jitable
 
 from cqs.schedule.scratch import PANEL, TILE_KEYS
@@ -74,16 +75,8 @@ def _are_false(array, row_bytes, n_keys, tokens, n_rows):
 
 @register_jitable
 def array_hides_all(change, block, key_token, n_keys):
-    """Return whether the array of a `Change` hides some keys from all rows of a block. They need not be copied then."""
+    """Return whether the array of a `Change` hides all of these keys from a block. They need not be copied then."""
     return change.mask != 0 and _are_false(change.mask + key_token, change.mask_row, n_keys, block.tokens, block.n_rows)
-
-
-@intrinsic
-def _highest_bit(typing, word):
-    def generate(_, builder, __, args):
-        return builder.sub(args[0].type(63), builder.ctlz(args[0], ir.IntType(1)(0)))
-
-    return int64(int64), generate
 
 
 @linked(_SHOWN_TYPE(*[int64] * 8))
@@ -100,7 +93,7 @@ def _read_words(array, row_bytes, n_keys, tokens, n_rows, lane, n_lanes, words):
             write(np.uint32(0), of_lanes + j * _WORD_BYTES)
         is_mixed |= every != (1 << (end - first)) - 1
         if some != 0:
-            least, most = min(least, first + _highest_bit(some & -some)), first + _highest_bit(some)
+            least, most = min(least, first + trailing_zeros(some)), first + 63 - leading_zeros(some)
     return Shown(least, max(most + 1 - least, 0), words if is_mixed else 0)
 
 
