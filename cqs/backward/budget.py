@@ -13,11 +13,11 @@ from cqs.schedule.scratch import (
     UNIT_BYTES,
     backward_bytes,
     backward_table_bytes,
-    blockwise_block,
     mask_bytes,
     shared_table_bytes,
 )
 from cqs.schedule.settings import block_steps, largest_block
+from cqs.schedule.stacks import BlockSizes
 from cqs.second_pass.budget import SLOWDOWNS
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
@@ -122,13 +122,13 @@ class BackwardCandidate(GradientCandidate):
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""
-        rows, columns = blockwise_block(self.grain.block_bytes)
-        rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
+        has_stacks = not (self._is_compiled or self.setting.differentiates_scores)
+        block = BlockSizes.of(call, self.grain.block_bytes, has_stacks)
         width = call.width + call.value_width
         blocks = _BLOCKS + _CHANGES * self.setting.changes_scores + _SLOPES * self.setting.differentiates_scores
-        array = (blocks * rows * columns + (4 * rows + 6 * columns) * width) * call.itemsize
-        array += 3 * call.n_queries * call.width * call.itemsize  # gradients of one head's queries
-        mask = mask_bytes(call, rows) + _MASK_BLOCKS * rows * columns * call.is_masked
+        array = (blocks * block.pairs + (4 * block.rows + 6 * block.columns) * width) * call.itemsize
+        array += 3 * max(call.n_queries, block.rows) * call.width * call.itemsize  # gradients of a stack's queries
+        mask = mask_bytes(call, block.height) + _MASK_BLOCKS * block.pairs * call.is_masked
         if not self._is_compiled:
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)

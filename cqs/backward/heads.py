@@ -13,7 +13,7 @@ from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array
 
-__all__ = ["Differentiate", "differentiate_heads", "rows_of_head"]
+__all__ = ["Differentiate", "differentiate_heads", "keys_of_head", "rows_of_head"]
 
 
 class Differentiate(Protocol):
@@ -74,9 +74,7 @@ def differentiate_heads(
 
     def work(item: tuple[tuple[int, ...], int], space: Workspace) -> None:
         b, g = item
-        head_chunks, head_gradients = (
-            [KeyChunk(c.k[(*b, g, ...)], c.v[(*b, g, ...)]) for c in some] for some in (chunks, gradients)
-        )
+        head_chunks, head_gradients = (keys_of_head(some, (*b, g)) for some in (chunks, gradients))
         with plain_arithmetic():  # applies to the current thread only
             for h in range(g * (H // G), (g + 1) * (H // G)):
                 dq[(*b, h, ...)] = differentiate(
@@ -90,6 +88,11 @@ def differentiate_heads(
     return dq
 
 
-def rows_of_head(rows: QueryRows, index: tuple[int | slice, ...]) -> QueryRows:
-    """Return the rows of one head, given its index into `(*B, H)`."""
+def rows_of_head(rows: QueryRows, index: tuple[int | slice | None, ...]) -> QueryRows:
+    """Return the rows of one head or more, given their index into `(*B, H)`."""
     return QueryRows(*(x[(*index, ...)] for x in rows))
+
+
+def keys_of_head(chunks: Sequence[KeyChunk], index: tuple[int | slice | None, ...]) -> list[KeyChunk]:
+    """Return the keys and values of one head or more, given their index into `(*B, G)`."""
+    return [KeyChunk(*(x[(*index, ...)] for x in chunk)) for chunk in chunks]

@@ -21,13 +21,15 @@ computed on its own, and contributions can be added in any order.
 """
 
 from collections.abc import Sequence
+from math import prod
 from typing import NamedTuple
 
 from cqs.backend.arrays import namespace_of
 from cqs.backend.threads import Workspace, advance, raise_if_stopped
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
-from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
+from cqs.kernels.hidden import window_of
+from cqs.kernels.recomputed_weights import Blocks, unseeing
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative
@@ -69,18 +71,19 @@ def differentiate(
     space: Workspace | None = None,
     bias_sums: Array | None = None,
 ) -> Array:
-    """Compute the contribution of some queries and some keys of one head to the gradients.
+    """Compute the contribution of some queries and some keys to the gradients.
 
     Parameters
     ----------
     rows : QueryRows
-        Queries of one head, `(t, D)`.
+        Queries, `(*, t, D)`. The leading axes are those of a stack of heads; there are none for one head.
     chunks : sequence of KeyChunk
-        Keys and values, `(s, D)` and `(s, E)`, side by side.
+        Keys and values, `(*, s, D)` and `(*, s, E)`, side by side.
     gradients : sequence of KeyChunk
         Accumulators of dtype `dtype` for the gradients of each chunk. The contribution is added in place.
     scale, region
-        See `cqs.kernels.Attend`. Mask and scores are those of this head. A `score_mod` must take tensors.
+        See `cqs.kernels.Attend`. Mask and scores are those of these heads. A `score_mod` must take tensors, and needs
+        a call for each head.
     dtype : data type
         Dtype of the computation, float32 or float64.
     blocks : sequence of range, optional
@@ -90,19 +93,19 @@ def differentiate(
     space : Workspace, optional
         Buffers for blocks of NumPy arrays, kept between calls. Threads that allocate at the same time wait for each
         other.
-    bias_sums : array, `(t, s)`, where either may be 1, optional
+    bias_sums : array, `(*, t, s)`, where any axis may be 1, optional
         Accumulator of dtype `dtype` for the gradient of a bias. The contribution is added in place, summed over axes of
-        size 1. For a `Relative` bias it is that of the whole table, `(1, T + S - 1)`.
+        size 1. For a `Relative` bias it is that of the whole table, `(*, 1, T + S - 1)`.
 
     Returns
     -------
-    array, `(t, D)`
+    array, `(*, t, D)`
         Contribution to the gradients of the queries, of dtype `dtype`. O(t s (D + E)) operations.
     """
     xp = namespace_of(q=rows.q)
-    n_rows, D = rows.q.shape
+    *lead, n_rows, _ = rows.q.shape
     for_q, for_scores = split_scale(scale)
-    dq = xp.zeros((n_rows, D), dtype=dtype, device=rows.q.device)
+    dq = xp.zeros(rows.q.shape, dtype=dtype, device=rows.q.device)
     lse_of_rows = unseeing(xp, rows.lse)
     most_rows, most_columns = blockwise_block(block_bytes)
     arrays = Blocks(xp, space or Workspace())
@@ -110,39 +113,39 @@ def differentiate(
     for block in (part for some in blocks for part in arrays.rows(region, some, most_rows)):
         raise_if_stopped()
         window = slice(block.start, block.stop)
-        q, dout = (xp.astype(x[window, :], dtype, copy=False) for x in (rows.q, rows.dout))
-        lse, delta = lse_of_rows[window, None], rows.delta[window, None]
+        q, dout = (xp.astype(x[..., window, :], dtype, copy=False) for x in (rows.q, rows.dout))
+        lse, delta = lse_of_rows[..., window, None], rows.delta[..., window, None]
         scaled = q * for_q
         for pieces in column_blocks(region, block, most_columns):
             places = in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks])
             k, v = (arrays.joined(name, [c[i] for c in chunks], places, dtype) for i, name in enumerate(("k", "v")))
-            scores = arrays.product("scores", scaled, k.T)  # (rows, columns)
+            scores = arrays.product("scores", scaled, k.mT)  # (*, rows, columns)
             if for_scores != 1:
                 scores *= for_scores
             slopes, vjps = slopes_of_cap(xp, region, scores), _vjps(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
-            dscores = arrays.product("dscores", dout, v.T)
+            dscores = arrays.product("dscores", dout, v.mT)
             dscores -= delta
             dscores *= weights
             if vjps:
-                set_hidden(xp, dscores, hidden, 0.0)
+                arrays.clear(dscores, hidden)
                 _differentiate_mod(region, dscores, vjps)
             if bias_sums is not None:
-                set_hidden(xp, dscores, hidden, 0.0)
+                arrays.clear(dscores, hidden)
                 add_to_bias(xp, dscores, region, block, pieces, bias_sums)
             if slopes is not None:
                 dscores *= slopes
-            set_hidden(xp, dscores, hidden, 0.0)  # dscores is not 0 there if a value is not finite
+            arrays.clear(dscores, hidden)
 
             def sees(block: range = block, pieces: Sequence[range] = pieces) -> Booleans:
                 return region.visible(block, pieces)
 
-            dq[window, :] += scale * arrays.weighted("dq", dscores, k, sees)
-            by_key = arrays.weighted("dk", dscores.T, q, lambda: sees().T)  # called immediately
+            dq[..., window, :] += scale * arrays.weighted("dq", dscores, k, sees)
+            by_key = arrays.weighted("dk", dscores.mT, q, lambda: sees().mT)  # called immediately
             by_key *= scale
             add_at(by_key, places, [g.k for g in gradients])
-            add_at(arrays.weighted("dv", weights.T, dout, lambda: sees().T), places, [g.v for g in gradients])
-        advance(len(block))
+            add_at(arrays.weighted("dv", weights.mT, dout, lambda: sees().mT), places, [g.v for g in gradients])
+        advance(prod(lead) * len(block))
     return dq
 
 
@@ -180,36 +183,38 @@ def add_to_bias(
     xp: Namespace, dscores: Array, region: Region, rows: range, pieces: Sequence[range], sums: Array
 ) -> None:
     """Add the score gradients of a block to `sums`, summed over the axes where `sums` has size 1, or over diagonals."""
+    if shared := tuple(axis for axis, n in enumerate(sums.shape[:-2]) if n < dscores.shape[axis]):
+        dscores = xp.sum(dscores, axis=shared, keepdims=True)
     if region.scores is not None and isinstance(region.scores.bias, Relative):
-        for _, _, (row, column), queries, keys in region.rectangles(rows, pieces):
-            part = dscores[row : row + len(queries), column : column + len(keys)]
-            sums[0, region.scores.distances(queries, keys)] += _sums_of_diagonals(xp, part)
+        for _, _, corner, queries, keys in region.rectangles(rows, pieces):
+            part = dscores[window_of(corner, queries, keys)]
+            sums[..., 0, region.scores.distances(queries, keys)] += _sums_of_diagonals(xp, part)
         return
-    if sums.shape[0] == 1:
-        dscores = xp.sum(dscores, axis=0, keepdims=True)
-    window, first = slice(rows.start, rows.stop) if sums.shape[0] > 1 else slice(1), 0
-    if sums.shape[1] == 1:
-        sums[window, :] += xp.sum(dscores, axis=1, keepdims=True)
+    if sums.shape[-2] == 1:
+        dscores = xp.sum(dscores, axis=-2, keepdims=True)
+    window, first = slice(rows.start, rows.stop) if sums.shape[-2] > 1 else slice(1), 0
+    if sums.shape[-1] == 1:
+        sums[..., window, :] += xp.sum(dscores, axis=-1, keepdims=True)
         return
     for part in pieces:
-        sums[window, part.start : part.stop] += dscores[:, first : first + len(part)]
+        sums[..., window, part.start : part.stop] += dscores[..., first : first + len(part)]
         first += len(part)
 
 
 def _sums_of_diagonals(xp: Namespace, block: Array) -> Array:
-    """Return the sums of all diagonals of `(t, s)` numbers, `(t + s - 1,)`, beginning at the bottom left."""
-    t, s = block.shape
+    """Return the sums of all diagonals of `(*, t, s)` numbers, `(*, t + s - 1)`, beginning at the bottom left."""
+    *lead, t, s = block.shape
     if t > s:  # the padding would be larger than the block
-        return xp.flip(_sums_of_diagonals(xp, block.T), axis=0)
-    padding = xp.zeros((t, t), dtype=block.dtype, device=block.device)
+        return xp.flip(_sums_of_diagonals(xp, block.mT), axis=-1)
+    padding = xp.zeros((*lead, t, t), dtype=block.dtype, device=block.device)
     # in rows that are one number shorter, each row begins one place further to the right than the row before
-    numbers = xp.reshape(xp.concat([xp.flip(block, axis=0), padding], axis=1), (-1,))
-    return xp.sum(xp.reshape(numbers[: t * (t + s - 1)], (t, t + s - 1)), axis=0)
+    numbers = xp.reshape(xp.concat([xp.flip(block, axis=-2), padding], axis=-1), (*lead, -1))
+    return xp.sum(xp.reshape(numbers[..., : t * (t + s - 1)], (*lead, t, t + s - 1)), axis=-2)
 
 
 def add_at(sums: Array, places: Sequence[tuple[int, range]], arrays: Sequence[Array]) -> None:
     """Add consecutive rows of `sums` to the places in `arrays` that they belong to."""
     first = 0
     for n, part in places:
-        arrays[n][part.start : part.stop, :] += sums[first : first + len(part), :]
+        arrays[n][..., part.start : part.stop, :] += sums[..., first : first + len(part), :]
         first += len(part)

@@ -7,28 +7,31 @@ from typing import Literal
 import numpy as np
 
 from cqs.masks import Coverage, Mask
-from cqs.masks.mask import MOST_SEGMENTS
+from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS
 from cqs.masks.spans import FEW_SPANS, pairs_of
 from cqs.schedule.scratch import PAIR_BYTES, SCATTERED_PAIRS, pairs_at_once
 from cqs.schedule.task import even_cuts
-from cqs.types import Booleans, Integers
+from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["Hidden", "HiddenPart", "hidden_by_pairs", "hidden_rectangles", "is_scattered", "window_of"]
+__all__ = ["Hidden", "HiddenPart", "hidden_by_pairs", "hidden_rectangles", "hide", "is_scattered", "window_of"]
 
 Window = tuple[EllipsisType, slice, slice]
 Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
 HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
 
 _SPAN_BYTES = 64  # temporary memory for each span of each row
+_MANY_HEADS = 4
+_SHORT_RUN = 32  # columns; shorter runs of hidden pairs are slow to copy
 _FEW_EDGES = 4  # of a row of blocks: bands and triangles have large rectangles that need no evaluation
 
 
 def hidden_rectangles(mask: Mask, corner: tuple[int, int], queries: range, keys: range) -> Iterator[HiddenPart]:
     """Yield what a mask hides in one rectangle, whose first row and column in the block are `corner`."""
     coverage = mask.classify(queries, keys)
+    most_pairs = max(pairs_at_once(len(queries)), 0 if mask.has_edges else MOST_PAIRS)
     if coverage is Coverage.EMPTY:
         yield window_of(corner, queries, keys), None
-    elif coverage is Coverage.PARTIAL and len(keys) * len(queries) > pairs_at_once(len(queries)):
+    elif coverage is Coverage.PARTIAL and len(keys) * len(queries) > most_pairs:
         middle = len(keys) // 2
         yield from hidden_rectangles(mask, corner, queries, keys[:middle])
         yield from hidden_rectangles(mask, (corner[0], corner[1] + middle), queries, keys[middle:])
@@ -72,6 +75,31 @@ def _hidden_by_spans(mask: Mask, row: int, queries: range, keys: Integers, is_ow
             seen = pairs_of(spans, columns)
             seen &= is_owned
             yield window_of((row + cut.start, 0), cut, columns), np.logical_not(seen, out=seen)
+
+
+def hide(scores: Floats, hidden: Booleans | Literal[True]) -> None:
+    """Set the hidden scores of a NumPy array to -inf, in place, whatever they were. Invalid operations must not warn.
+
+    A masked copy takes some time for each run of hidden pairs, in each head. `fmin` does not, and it ignores NaN.
+    """
+    if hidden is True or not (_is_repeated(scores, hidden) or _has_short_runs(hidden)):
+        np.copyto(scores, -np.inf, where=hidden)
+        return
+    *_, n_rows, n_columns = hidden.shape
+    for cut in even_cuts(n_rows, max(2 * pairs_at_once(n_rows) // n_columns, 1)):  # within `mask_bytes`
+        rows = ..., slice(cut.start, cut.stop), slice(None)
+        np.fmin(scores[rows], hidden[rows] * scores.dtype.type(-np.inf), out=scores[rows])  # 0 times -inf is NaN
+
+
+def _is_repeated(scores: Floats, hidden: Booleans) -> bool:
+    """Whether whole blocks of many heads have the same mask."""
+    return scores.size >= _MANY_HEADS * hidden.size and scores.flags.c_contiguous
+
+
+def _has_short_runs(hidden: Booleans) -> bool:
+    """Guess from the row in the middle."""
+    row = hidden[tuple(n // 2 for n in hidden.shape[:-1])]
+    return bool(_SHORT_RUN * np.count_nonzero(row[1:] != row[:-1]) > len(row))
 
 
 def window_of(corner: tuple[int, int], queries: range, keys: range) -> Window:

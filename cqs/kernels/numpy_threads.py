@@ -9,7 +9,7 @@ several blocks that share one copy of the keys.
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import prod
+from functools import partial
 from typing import Self
 
 import numpy as np
@@ -18,17 +18,21 @@ from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_st
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.blocks import column_blocks, in_chunks, row_blocks, shape_of_call, split_scale
 from cqs.kernels.contract import KeyChunk
+from cqs.kernels.hidden import hide
 from cqs.kernels.numpy_unit import UnitBuffers, attend_unit
 from cqs.kernels.region import Region
+from cqs.kernels.stacked import StackRegions
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
+from cqs.schedule import HeadBlock
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import LEAST_STEP, LEAST_UNITS, UnitShape, joined_keys, numpy_rows, numpy_unit
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.stacks import Stack, stack_cuts
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats
 
-__all__ = ["Call", "Unit", "attend", "is_blasable"]
+__all__ = ["Call", "Unit", "attend", "attend_stacks", "is_blasable"]
 
 _MOST_KEPT = 512  # blocks of columns that are cached
 
@@ -50,11 +54,21 @@ def attend(
     return Call.of(q, chunks, scale, region, block_bytes).computed(threads)
 
 
+def attend_stacks(
+    q: Floats, chunks: Sequence[KeyChunk], *, scale: float, region: Region, heads: HeadBlock | None, threads: int,
+    block_bytes: int,
+) -> Partial:  # fmt: skip
+    """Compute what `cqs.kernels.attend_per_head` computes, in one call. The heads must be `is_short`."""
+    regions = StackRegions(region, heads)
+    of_all = regions.at(tuple(slice(0, n) for n in q.shape[:-2]))
+    return replace(Call.of(q, chunks, scale, of_all, block_bytes), regions=regions).computed(threads)
+
+
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """Blocks of rows, for all query heads of some key heads, or for some query heads of a single key head."""
+    """Blocks of rows, for whole batch entries, or whole key heads of one, or some query heads of a single key head."""
 
-    batch: tuple[int, ...]
+    batch: Stack
     kv_heads: slice
     heads_per_kv: slice
     blocks: Sequence[range]
@@ -71,6 +85,7 @@ class Call:
     region: Region
     result: Partial
     block_bytes: int
+    regions: StackRegions | None = None  # if heads differ; `region` then only says how large blocks are
 
     @classmethod
     def of(cls, q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None, block_bytes: int) -> Self:
@@ -112,7 +127,9 @@ class Call:
         """The blocks that the rows are cut into."""
         T = self.q.shape[-2]
         rows = masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes)
-        if self.region.is_masked:
+        if self.region.is_masked and self.regions is not None:  # to ask the masks of all heads would take long
+            rows = masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes, 0)
+        elif self.region.is_masked:
             middle = range((T - rows) // 2, (T + rows) // 2)
             n_seen = sum(map(len, self.region.seen(middle)))
             masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes, n_seen)
@@ -126,9 +143,10 @@ class Call:
             rows = max(rows, numpy_rows(self.q.shape[-2], self.shape.widest_bytes, self.block_bytes, 0))
         return numpy_unit(self.shape, self.block_bytes, rows)
 
-    def columns(self, rows: range) -> list[list[range]]:
-        """Return the blocks of columns that a block of rows sees; cached for all heads if they are few."""
-        return self._columns.get(rows, lambda: column_blocks(self.region, rows, self.largest.columns))
+    def columns(self, region: Region, rows: range) -> list[list[range]]:
+        """Return the blocks of columns that a block of rows sees; cached for all heads if they are few and alike."""
+        find = partial(column_blocks, region, rows, self.largest.columns)
+        return self._columns.get(rows, find) if region is self.region else find()
 
     @lazy_property
     def _columns(self) -> BoundedCache[list[range]]:
@@ -137,7 +155,7 @@ class Call:
     @lazy_property
     def are_keys_joined(self) -> bool:
         """Whether the keys and values of a unit are concatenated once, for all its blocks of rows."""
-        n_keys = self.largest.kv_heads * sum(self.sizes)
+        n_keys = self.largest.entries * self.largest.kv_heads * sum(self.sizes)
         fits = n_keys <= joined_keys(self.shape.widest_bytes, self.block_bytes)
         return fits and len(self.blocks) > 1 and bool(self.region.foreign)
 
@@ -148,42 +166,46 @@ class Call:
             return []
         cuts = even_cuts(self.heads[0], self.largest.kv_heads), even_cuts(self.heads[1], self.largest.shared)
         heads = [(slice(g.start, g.stop), slice(r.start, r.stop)) for g, r in itertools.product(*cuts)]
+        entries = list(itertools.product(*stack_cuts(batch, self.largest.entries)))
         n_blocks = n_parts = len(self.blocks)
         if self.are_keys_joined:  # once per unit, so units are as large as possible with enough of them for all threads
-            n_parts = 1 if n_threads == 1 else -(-LEAST_UNITS // (len(heads) * prod(batch)))
+            n_parts = 1 if n_threads == 1 else -(-LEAST_UNITS // (len(heads) * len(entries)))
         parts = [self.blocks[cut.start : cut.stop] for cut in even_cuts(n_blocks, max(n_blocks // n_parts, 1))]
         parts.reverse()  # later queries usually see more, and at the end threads wait for the last unit
-        return [Unit(b, g, r, part) for b in np.ndindex(*batch) for (g, r), part in itertools.product(heads, parts)]
+        return [Unit(b, g, r, part) for b, (g, r), part in itertools.product(entries, heads, parts)]
 
     @property
     def most_rows(self) -> int:
         """Largest number of rows in a unit's block, summed over its heads."""
-        return self.largest.kv_heads * self.largest.shared * self.largest.rows
+        return self.largest.entries * self.largest.kv_heads * self.largest.shared * self.largest.rows
 
     def run(self, unit: Unit, work: Workspace) -> None:
         """Compute one unit in the buffers of one thread."""
-        keys = _UnitKeys.of(self, unit, work)
+        keys, region = _UnitKeys.of(self, unit, work), self._region_of(unit)
         of_rows = (x[..., None] for x in (self.result.lse, self.result.rest))
         arrays = [self._heads_of(unit, x) for x in (self.q, self.result.out, *of_rows)]
         with np.errstate(all="ignore"):  # overflow is expected, and detected in the sums
             for rows in unit.blocks:
-                parts = [x[:, :, rows.start : rows.stop] for x in arrays]
-                if self.columns(rows):
-                    self._attend(rows, keys, parts, work)
+                q, out, lse, rest = (x[..., rows.start : rows.stop, :] for x in arrays)
+                if blocks := self.columns(region, rows):
+                    load = _BlockLoader(self, region, rows, keys, self._scaled(q, work), blocks, work)
+                    self._attend(load, out, lse, rest)
                 else:  # no row sees any column
-                    parts[1][...], parts[2][...], parts[3][...] = 0, -np.inf, 0
-                advance(prod(parts[0].shape[:-1]))
+                    out[...], lse[...], rest[...] = 0, -np.inf, 0
+                advance(lse.size)
 
-    def _attend(self, rows: range, keys: "_UnitKeys", arrays: Sequence[Floats], work: Workspace) -> None:
-        """Compute a block of rows of a unit.
+    def _region_of(self, unit: Unit) -> Region:
+        if self.regions is None:
+            return self.region
+        g, r, shared = unit.kv_heads, unit.heads_per_kv, self.heads[1]
+        return self.regions.at((*unit.batch, slice(g.start * shared + r.start, (g.stop - 1) * shared + r.stop)))
 
-        `arrays` are the queries, the output, and the log-sum-exp with its rounding error, `(g, r, t, width)` each.
-        """
-        blocks, (q, out, lse, rest) = self.columns(rows), arrays
-        load = _BlockLoader(self, rows, keys, self._scaled(q, work), blocks, work)
-        shape = (q.shape[0], q.shape[1] * q.shape[2], out.shape[-1])
-        buffers = [work.buffer(name, shape, out.dtype, self.most_rows * shape[-1]) for name in ("out", "product")]
-        sums, divisor, *logs = attend_unit(load, len(blocks), UnitBuffers(*buffers), self.region.is_masked)
+    def _attend(self, load: "_BlockLoader", out: Floats, lse: Floats, rest: Floats) -> None:
+        """Compute the output of a block of rows, its log-sum-exp and the rounding error of that, `(*, g, r, t, _)`."""
+        *lead, r, t, E = out.shape
+        shape = *lead, r * t, E
+        buffers = [load.work.buffer(name, shape, out.dtype, self.most_rows * E) for name in ("out", "product")]
+        sums, divisor, *logs = attend_unit(load, len(load.blocks), UnitBuffers(*buffers), load.region.is_masked)
         np.divide(sums.reshape(out.shape), divisor.reshape(lse.shape), out=out)
         lse[...], rest[...] = (x.reshape(lse.shape) for x in logs)
 
@@ -198,9 +220,9 @@ class Call:
         return scaled
 
     def _heads_of(self, unit: Unit, array: Floats) -> Floats:
-        """View a unit's part of an array `(*B, H, T, width)` as `(g, r, T, width)`."""
-        split: Floats = array[unit.batch].reshape(*self.heads, *array.shape[-2:])  # splitting an axis is always a view
-        return split[unit.kv_heads, unit.heads_per_kv]
+        """View a unit's part of an array `(*B, H, T, width)` as `(*, g, r, T, width)`."""
+        split: Floats = array.reshape(*array.shape[:-3], *self.heads, *array.shape[-2:])  # always a view
+        return split[(*unit.batch, unit.kv_heads, unit.heads_per_kv)]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -222,9 +244,9 @@ class _UnitKeys:
         return replace(keys, joined={name: keys._gathered(name, keys._parts(name, everything)) for name in ("k", "v")})
 
     def take(self, name: str, pieces: Sequence[range]) -> list[Floats]:
-        """Return the keys or values of some columns as arrays `(g, columns, width)`; views where possible."""
+        """Return the keys or values of some columns as arrays `(*, g, columns, width)`; views where possible."""
         if self.joined:
-            return [self.joined[name][:, piece.start : piece.stop] for piece in pieces]
+            return [self.joined[name][..., piece.start : piece.stop, :] for piece in pieces]
         parts = self._parts(name, pieces)
         if len(parts) == 1 and parts[0].dtype == self.call.dtype and is_blasable(parts[0]):
             return parts
@@ -237,52 +259,53 @@ class _UnitKeys:
 
     def _gathered(self, name: str, parts: Sequence[Floats]) -> Floats:
         """Concatenate matrices in the dtype of the scores."""
-        g, width = parts[0].shape[0], parts[0].shape[-1]
-        n_columns = sum(part.shape[1] for part in parts)
+        *lead, _, width = parts[0].shape
+        n_columns = sum(part.shape[-2] for part in parts)
         largest = self.call.largest
-        most = largest.kv_heads * max(largest.columns, n_columns) * width
-        gathered = self.work.buffer(name, (g, n_columns, width), self.call.dtype, most)
-        return np.concatenate(parts, axis=1, out=gathered, casting="unsafe")
+        most = largest.entries * largest.kv_heads * max(largest.columns, n_columns) * width
+        gathered = self.work.buffer(name, (*lead, n_columns, width), self.call.dtype, most)
+        return np.concatenate(parts, axis=-2, out=gathered, casting="unsafe")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _BlockLoader:
-    """Loads the n-th block of some rows: scores `(g, r t, columns)` in a buffer, and values `(g, columns, E)`."""
+    """Loads the n-th block of some rows: scores `(*, g, r t, columns)` in a buffer, and their values."""
 
     call: Call
+    region: Region
     rows: range
     keys: _UnitKeys
-    q: Floats  # scaled, (g, r, t, D): g key heads, r query heads of each, t rows
+    q: Floats  # scaled, (*, g, r, t, D): batch entries, g key heads, r query heads of each, t rows
     blocks: list[list[range]]
     work: Workspace
 
     def __call__(self, n: int) -> tuple[Floats, list[Floats]]:
         raise_if_stopped()  # a unit may take a minute
-        pieces, (g, r, t, D), call = self.blocks[n], self.q.shape, self.call
-        n_columns = sum(map(len, pieces))
-        scores = self.work.buffer("scores", (g, r * t, n_columns), self.q.dtype, call.most_rows * call.largest.columns)
-        q, first = self.q.reshape(g, r * t, D), 0
+        pieces, (*batch, g, r, t, D), call = self.blocks[n], self.q.shape, self.call
+        shape = *batch, g, r * t, sum(map(len, pieces))
+        scores = self.work.buffer("scores", shape, self.q.dtype, call.most_rows * call.largest.columns)
+        q, first = self.q.reshape(*batch, g, r * t, D), 0
         for k in self.keys.take("k", pieces):
-            np.matmul(q, k.swapaxes(-1, -2), out=scores[..., first : first + k.shape[1]])
-            first += k.shape[1]
+            np.matmul(q, k.mT, out=scores[..., first : first + k.shape[-2]])
+            first += k.shape[-2]
         for_scores = split_scale(call.scale)[1]
         if for_scores != 1:
             scores *= self.q.dtype.type(for_scores)
-        split = scores.reshape(g, r, t, n_columns)
-        call.region.change(np, split, self.rows, pieces)
-        if not call.region.is_full:
-            for window, hidden in call.region.hidden(self.rows, pieces):
-                np.copyto(split[window], -np.inf, where=hidden)
+        by_head = scores.reshape(*batch, g * r, t, -1)
+        self.region.change(np, by_head, self.rows, pieces)
+        if not self.region.is_full:
+            for window, hidden in self.region.hidden(self.rows, pieces):
+                hide(by_head[window], hidden)
         return scores, self.keys.take("v", pieces)
 
     def visible(self, n: int) -> Booleans:
-        """Return which scores of the n-th block are visible, `(r t, columns)`."""
-        block = self.call.region.visible(self.rows, self.blocks[n])
-        return np.tile(block, (self.q.shape[1], 1))
+        """Return which scores of the n-th block are visible, `(*, g, r t, columns)`."""
+        block, (*batch, g, r, t, _) = self.region.visible(self.rows, self.blocks[n]), self.q.shape
+        return np.broadcast_to(block, (*batch, g * r, t, block.shape[-1])).reshape(*batch, g, r * t, -1)
 
 
 def is_blasable(matrices: Floats) -> bool:
-    """Whether `matmul` passes matrices `(g, rows, width)` to BLAS without a copy: their rows are contiguous."""
+    """Whether `matmul` passes matrices `(*, rows, width)` to BLAS without a copy: their rows are contiguous."""
     size, row = matrices.itemsize, matrices.strides[-2]
     is_row = row % size == 0 and matrices.shape[-1] * size <= row < size << 31  # BLAS counts in 32 bits
     return matrices.flags.aligned and matrices.strides[-1] == size and is_row

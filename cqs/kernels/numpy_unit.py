@@ -6,12 +6,12 @@ the sums show. In that case the unit is computed again with the usual *running m
 """
 
 from collections.abc import Iterable, Sequence
-from math import isfinite, log
+from math import log
 from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from cqs.kernels.weighted_sum import sum_of_not_finite
+from cqs.kernels.weighted_sum import are_finite, sum_of_not_finite
 from cqs.partial import log_sum
 from cqs.types import Booleans, Floats
 
@@ -24,11 +24,11 @@ class LoadBlock(Protocol):
     def __call__(self, n: int) -> tuple[Floats, Sequence[Floats]]:
         """Return the n-th block.
 
-        Its scores `(G, R, C)` may be overwritten. Its values are arrays `(G, c, E)`, whose c add up to C.
+        Its scores `(*, R, C)` may be overwritten. Its values are arrays `(*, c, E)`, whose c add up to C.
         """
 
     def visible(self, n: int) -> Booleans:
-        """Return which scores of the n-th block are visible, `(R, C)`."""
+        """Return which scores of the n-th block are visible, as an array that broadcasts to them."""
 
 
 class UnitBuffers(NamedTuple):
@@ -63,15 +63,15 @@ def attend_unit(
     n_blocks : int
         Number of blocks, at least 1.
     work : UnitBuffers
-        Two buffers `(G, R, E)`.
+        Two buffers `(*, R, E)`.
     is_masked : bool
         Whether it is worth looking for rows that see no key, whose sums of 0 would otherwise count as too small.
 
     Returns
     -------
-    out : array, `(G, R, E)`
+    out : array, `(*, R, E)`
         Weighted sums of values, to be divided by `divisor`; a buffer of `work`.
-    divisor, lse, rest : array, `(G, R)`
+    divisor, lse, rest : array, `(*, R)`
         Divisor of these sums, and the natural log-sum-exp with its rounding error; see `Partial`.
     """
     total = _optimistic(load, n_blocks, work, is_masked)
@@ -82,7 +82,7 @@ def attend_unit(
         return work.out, divisor, np.where(total == 0, -np.inf, lse), rest
     total, top = _running_maximum(load, n_blocks, work)
     is_lost = False  # whether sums of finite values may have overflowed
-    if not _is_finite(work.out):
+    if not are_finite(work.out):
         total, top = _running_maximum(load, n_blocks, work, is_careful=True)
         is_lost = bool((~np.isfinite(work.out).all(axis=-1) & np.isfinite(total)).any())
     divisor, shift = np.where(total == 0, 1, total), np.where(total == 0, 0, top)
@@ -129,7 +129,7 @@ def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bo
             total += sums
             _weigh(weights, values, out, product, adds=True)
     least = (total if is_blind is False else total + is_blind).min()
-    is_exact = least >= _LEAST_SUM and total.max() < np.inf and _is_finite(out)
+    is_exact = least >= _LEAST_SUM and total.max() < np.inf and are_finite(out)
     return total if is_exact else None
 
 
@@ -206,38 +206,34 @@ def _weigh(weights: Floats, values: Iterable[Floats], out: Floats, product: Floa
     """Write the products of weights and values to `out`, or add them to it."""
     first = 0
     for piece in values:
-        piece_weights = weights[..., first : first + piece.shape[1]]
+        piece_weights = weights[..., first : first + piece.shape[-2]]
         if first == 0 and not adds:
             np.matmul(piece_weights, piece, out=out)
         else:
             out += np.matmul(piece_weights, piece, out=product)
-        first += piece.shape[1]
+        first += piece.shape[-2]
 
 
 def _add_what_is_not_finite(out: Floats, weights: Floats, values: Sequence[Floats], visible: Booleans) -> None:
     """Add infinite and NaN values to the rows that see them, and to no other row."""
+    visible = np.broadcast_to(visible, weights.shape)
     first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
     for piece in values:
         # the copies of so many keys take no more than those of the piece, or very little
         at_once = min(max(piece.shape[-2] // 4, _FEW_VALUES // piece.shape[-1], 1), _SOME_KEYS)
-        for g, head_values in enumerate(piece):
+        for g in np.ndindex(*piece.shape[:-2]):
+            head_values = piece[g]
             keys = np.flatnonzero(~np.isfinite(head_values).all(axis=-1))
             for n in range(0, len(keys), at_once):
                 some_keys = keys[n : n + at_once]
                 columns = first + some_keys
-                for start in range(0, out.shape[1], step):
+                for start in range(0, out.shape[-2], step):
                     rows = slice(start, start + step)
-                    seen = visible[rows, columns]
-                    out[g, rows] += sum_of_not_finite(np, weights[g][rows, columns], head_values[some_keys], seen)
-        first += piece.shape[1]
+                    seen = visible[g][rows, columns]
+                    out[g][rows] += sum_of_not_finite(np, weights[g][rows, columns], head_values[some_keys], seen)
+        first += piece.shape[-2]
 
 
 def _finite(values: Floats) -> Floats:
     """Return the values with infinities and NaNs replaced by 0."""
     return np.where(np.isfinite(values), values, 0).astype(values.dtype, copy=False)
-
-
-def _is_finite(out: Floats) -> bool:
-    """Whether all elements are finite. Their sum of squares shows it fastest, unless a square overflows."""
-    flat = out.reshape(-1)
-    return isfinite(np.dot(flat, flat)) or (isfinite(flat.min()) and isfinite(flat.max()))

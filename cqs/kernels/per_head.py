@@ -7,6 +7,7 @@ from math import prod
 import numpy as np
 
 from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.kernels import numpy_threads
 from cqs.kernels.contract import Attend, KeyChunk
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.region import Region
@@ -14,6 +15,7 @@ from cqs.partial import Partial, copy_into
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.stacks import is_short
 from cqs.schedule.task import head_in_problem
 from cqs.types import Array
 
@@ -42,9 +44,11 @@ def attend_per_head(
     *batch, H, T, _ = q.shape
     if not batch and prod(region.lead[-1:]) == 1:  # the heads of one batch entry share mask and scores
         return run(q, chunks, region=region.at(head_in_problem(heads, ())))
+    options = {"threads": threads, "block_bytes": block_bytes}
+    if _is_by_numpy(attend, region) and q.size > 0 and is_short(T, region.n_columns, block_bytes):
+        return numpy_threads.attend_stacks(q, chunks, scale=scale, region=region, heads=heads, **options)
     if attend is numba.attend and q.size > 0:
         entries = tuple(head_in_problem(heads, b) for b in np.ndindex(*batch))
-        options = {"threads": threads, "block_bytes": block_bytes}
         together = numba.attend_entries(q, chunks, scale=scale, region=region, entries=entries, **options)
         if together is not None:
             return together
@@ -60,3 +64,9 @@ def attend_per_head(
             copy_into(result.at(*b, query_heads, ...), part)
             del part  # free it before the next one is computed
     return result
+
+
+def _is_by_numpy(attend: Attend, region: Region) -> bool:
+    """Whether the NumPy kernel computes a region. The compiled one passes a `score_mod` on to it."""
+    has_mod = region.scores is not None and region.scores.score_mod is not None
+    return attend is numpy_threads.attend or (attend is numba.attend and has_mod)

@@ -7,9 +7,9 @@ import numpy as np
 from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.threads import Workspace
 from cqs.kernels.blocks import sparse_rows
-from cqs.kernels.hidden import Hidden
+from cqs.kernels.hidden import Hidden, hide
 from cqs.kernels.region import Region
-from cqs.kernels.weighted_sum import weighted_sum
+from cqs.kernels.weighted_sum import are_finite, weighted_sum
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, DType, Namespace
 
@@ -81,14 +81,23 @@ class Blocks:
     ) -> tuple[Array, list[Hidden]]:
         """Turn the scaled scores of a block into weights; return them, and what is hidden in the block.
 
-        `lse` are the log-sum-exps of its rows, `(rows, 1)`, as returned by `unseeing`. The scores are modified; for
+        `lse` are the log-sum-exps of its rows, `(*, rows, 1)`, as returned by `unseeing`. The scores are modified; for
         NumPy, the weights take their place.
         """
         xp = self._xp
         region.change(xp, scores, rows, pieces)
         hidden = list(region.hidden(rows, pieces))
-        set_hidden(xp, scores, hidden, -xp.inf)
+        if self._is_numpy:
+            for window, pairs in hidden:
+                hide(scores[window], pairs)
+        else:
+            set_hidden(xp, scores, hidden, -xp.inf)
         scores -= lse
         weights = np.exp(scores, out=scores) if self._is_numpy else xp.exp(scores)
-        set_hidden(xp, weights, hidden, 0.0)  # exp is not 0 there if a log-sum-exp is not finite
+        self.clear(weights, hidden)
         return weights, hidden
+
+    def clear(self, block: Array, hidden: Sequence[Hidden]) -> None:
+        """Set the hidden elements of weights, or of their multiples, to 0. They are 0 already if they are finite."""
+        if hidden and not (self._is_numpy and are_finite(block)):
+            set_hidden(self._xp, block, hidden, 0.0)

@@ -4,16 +4,19 @@ In a plain matrix product, such a value makes NaN of all rows, since 0 times inf
 """
 
 from collections.abc import Callable
+from math import isfinite
 
-from cqs.types import Array, Booleans, Namespace
+import numpy as np
 
-__all__ = ["sum_of_not_finite", "weighted_sum"]
+from cqs.types import Array, Booleans, Floats, Namespace
+
+__all__ = ["are_finite", "sum_of_not_finite", "weighted_sum"]
 
 
 def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable[[], Booleans]) -> Array:
     """Return `weights @ values`, where infinite and NaN values only affect the rows that see them.
 
-    `visible` returns which rows see which keys, `(T, S)`. It is only called if a value is not finite.
+    `visible` returns which rows see which keys, `(*, T, S)`. It is only called if a value is not finite.
     """
     is_finite = xp.isfinite(values)
     if bool(xp.all(is_finite)):
@@ -24,7 +27,7 @@ def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable
     step = max(n_rows // 8, 1)
     for start in range(0, n_rows, step):  # a few rows at a time, to save memory
         rows = slice(start, min(start + step, n_rows))
-        total[..., rows, :] += sum_of_not_finite(xp, weights[..., rows, :], values, seen[rows, :])
+        total[..., rows, :] += sum_of_not_finite(xp, weights[..., rows, :], values, seen[..., rows, :])
     return total
 
 
@@ -47,3 +50,9 @@ def sum_of_not_finite(xp: Namespace, weights: Array, values: Array, visible: Arr
     sums = xp.where(is_plus, xp.full_like(sums, xp.inf), sums)
     sums = xp.where(is_minus, xp.full_like(sums, -xp.inf), sums)
     return xp.where((is_plus & is_minus) | (n_undefined > 0) | is_undefined, xp.full_like(sums, xp.nan), sums)
+
+
+def are_finite(numbers: Floats) -> bool:
+    """Whether all of a contiguous NumPy array is finite. The sum of squares shows it fastest, unless it overflows."""
+    flat = numbers.reshape(-1)
+    return isfinite(np.dot(flat, flat)) or (isfinite(flat.min()) and isfinite(flat.max()))

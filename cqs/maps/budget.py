@@ -129,4 +129,4 @@ class MapCandidate(PassCandidate):
         n_bytes = ((_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 4 * tokens) * a
         n_bytes += 3 * max(call.n_queries, min(together, call.n_heads * call.n_queries)) * a  # copies of lse
         n_bytes += 4 * BINS_AT_ONCE * max(rows, columns) * a
-        return n_bytes + mask_bytes(call, rows) + _MASK_BLOCKS * rows * columns * call.is_masked
+        return n_bytes + mask_bytes(call, rows) + _MASK_BLOCKS * pairs * call.is_masked

@@ -49,7 +49,7 @@ def sum_weights(
     Parameters
     ----------
     q, lse : array, `(*, t, D)` and `(*, t)`
-        Queries, and their log-sum-exps over all keys that they see. Leading axes are heads with the same `region`.
+        Queries, and their log-sum-exps over all keys that they see. Leading axes are those of a stack of heads.
     keys : sequence of array, `(*, s, D)`
         Keys, side by side.
     bins : two of int64, `(t,)` and `(s,)`

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import product
 from math import prod
 from typing import Self
 
@@ -13,12 +14,13 @@ from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernel_events import kernel_events
 from cqs.kernels import Region
+from cqs.kernels.stacked import StackRegions
 from cqs.maps.bins import Bins, distinct
 from cqs.maps.kernel import Sums, most_together, sum_weights
 from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
-from cqs.schedule.task import even_cuts, head_in_problem
+from cqs.schedule.stacks import Stack, is_short, stack_cuts
 from cqs.scores import Scores
 from cqs.sources import Input
 from cqs.sources.excerpts import keys_of_task, rows_of_task
@@ -26,8 +28,6 @@ from cqs.sources.source import read_group
 from cqs.types import Array, Integers
 
 __all__ = ["MapResult", "MapWorker"]
-
-Entries = tuple[int | slice, ...]  # index into the batch dimensions
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -144,42 +144,36 @@ class MapWorker:
             for numbers, bins, of in zip(task_bins, self.bins, (groups, bundle.keys), strict=True)
         )
         dtype, shared = dtype_of(namespace_of(q=q), p.accumulator_dtype), p.n_heads // p.n_kv_heads
+        regions = StackRegions(region, block)
 
-        def work(item: tuple[Entries, range], space: Workspace) -> None:
-            b, heads = item
-            index = (*b, heads.start if len(heads) == 1 else slice(heads.start, heads.stop), ...)
-            first = head_in_problem(block, tuple(i.start if isinstance(i, slice) else i for i in b), heads.start)
+        def work(stack: Stack, space: Workspace) -> None:
+            (*b, heads), index = stack, (*stack, ...)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
                     q[index], lse[index][..., 0], [_keys_of(x[(*b, ...)], heads, shared) for x in keys],
-                    (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=region.at(first),
+                    (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=regions.at(stack),
                     dtype=dtype, block_bytes=self.grain.block_bytes, space=space,
                     rest=None if rest is None else rest[index],
                 )  # fmt: skip
 
         with compute_threads() as pool:
-            pool.share(_calls(sums.shape[:-2], p.width, region, self.grain.block_bytes), work, threads)
+            pool.share(_stacks(sums.shape[:-2], p.width, region, self.grain.block_bytes), work, threads)
 
 
-def _calls(shape: tuple[int, ...], width: int, region: Region, block_bytes: int) -> list[tuple[Entries, range]]:
-    """Return the entries and heads of `(*B, H)` in each call. Short ones with the same mask and scores share one.
-
-    A call takes 0.3 ms of Python.
-    """
-    *batch, H = shape
+def _stacks(shape: tuple[int, ...], width: int, region: Region, block_bytes: int) -> list[Stack]:
+    """Cut the heads `(*B, H)` into stacks."""
     numbers = max(region.n_rows, width, 1) * max(region.n_columns, width, 1)
-    n_heads = max(most_together(block_bytes) // numbers, 1) if prod(region.lead[-1:]) == 1 else 1
-    entries: list[Entries] = list(np.ndindex(*batch))
-    if batch and n_heads >= 2 * H and region.is_shared:
-        cuts = even_cuts(batch[-1], n_heads // H)
-        entries = [(*b, slice(cut.start, cut.stop)) for b in np.ndindex(*batch[:-1]) for cut in cuts]
-    return [(b, heads) for b in entries for heads in even_cuts(H, n_heads)]
+    most = most_together(block_bytes) // numbers
+    if not region.is_shared and not is_short(region.n_rows, region.n_columns, block_bytes):
+        most = min(most, shape[-1] if prod(region.lead[-1:]) == 1 else 1)  # only heads that are alike
+    return list(product(*stack_cuts(shape, max(most, 1))))
 
 
-def _keys_of(keys: Array, heads: range, shared: int) -> Array:
+def _keys_of(keys: Array, index: int | slice, shared: int) -> Array:
     """Return the keys of some query heads, `(..., heads, s, D)`, or `(..., s, D)` for a single one."""
-    if len(heads) == 1:
-        return keys[..., heads.start // shared, :, :]
+    if isinstance(index, int):
+        return keys[..., index // shared, :, :]
+    heads = range(index.start, index.stop)
     xp, first = namespace_of(k=keys), heads.start // shared
     keys = keys[..., first : heads[-1] // shared + 1, :, :]  # NumPy's `take` copies all that is not contiguous
     return xp.take(keys, xp.asarray([h // shared - first for h in heads], device=keys.device), axis=keys.ndim - 3)

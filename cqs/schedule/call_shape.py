@@ -57,6 +57,8 @@ class CallShape:
         See `Mask.n_edges`.
     may_scatter : bool
         See `may_scatter`.
+    masks_differ : bool
+        Whether batch entries or heads have masks of their own.
     """
 
     batch: int
@@ -75,6 +77,7 @@ class CallShape:
     query_step: int = 0
     n_edges: int = 0
     may_scatter: bool = False
+    masks_differ: bool = False
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
@@ -97,6 +100,7 @@ class CallShape:
             query_step=p.mask.query_step,
             n_edges=p.mask.n_edges,
             may_scatter=may_scatter(p.mask),
+            masks_differ=not p.mask.is_shared,
         )
 
     @property

@@ -1,5 +1,6 @@
 """Working memory of the kernels, and the block sizes that it depends on. Integers only."""
 
+from dataclasses import replace
 from math import isqrt
 from typing import NamedTuple
 
@@ -52,7 +53,7 @@ MOST_BLOCK_ROWS, _MOST_COLUMNS, _LEAST_MASKED_ROWS = 512, 4096, 128
 LEAST_STEP = 64  # rows; smaller blocks of a block-sparse mask are computed together if each costs some time
 LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
 _LEAST_ITEMS = 32  # the same for the compiled kernel, which is as fast with small blocks
-_ROWS_IN_ALL, _COLUMNS_IN_ALL = 1024, 4096  # most rows, and most rows or columns, over all heads of a unit's block
+_ROWS_IN_ALL, _COLUMNS_IN_ALL = 1024, 4096  # rows that are allowed, and most rows or columns, over all heads of a unit
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
@@ -195,8 +196,9 @@ def careful_bytes(block_bytes: int) -> int:
 
 
 class UnitShape(NamedTuple):
-    """Sizes of a work unit of the NumPy kernel: key heads, query heads that share each, rows, columns of a block."""
+    """Sizes of a unit of the NumPy kernel: batch entries, key heads of each, query heads of each, and of a block."""
 
+    entries: int
     kv_heads: int
     shared: int
     rows: int
@@ -221,12 +223,18 @@ def numpy_unit(call: CallShape, block_bytes: int, rows: int) -> UnitShape:
     columns = min(block_bytes // 4 // rows, _MOST_COLUMNS, most_tokens)
     columns = min(columns, call.n_keys) if call.is_masked else largest_cut(call.n_keys, columns)
     heads = min(block_bytes // 4 // (rows * columns), block_bytes // (max(rows, columns) * call.widest_bytes))
-    heads = min(heads, _ROWS_IN_ALL // rows, _COLUMNS_IN_ALL // max(rows, columns))
+    heads = min(heads, _rows_in_all(most_tokens) // rows, _COLUMNS_IN_ALL // max(rows, columns))
     if call.is_shared:
         heads = min(heads, call.n_heads * call.n_queries // rows // LEAST_UNITS)
     heads = max(heads, 1)
     kv_heads = largest_cut(call.kv_heads, max(heads // call.shared, 1))
-    return UnitShape(kv_heads, largest_cut(call.shared, heads), rows, columns)
+    entries = max(min(heads // (call.kv_heads * call.shared), call.batch), 1)
+    return UnitShape(entries, kv_heads, largest_cut(call.shared, heads), rows, columns)
+
+
+def _rows_in_all(most_tokens: int) -> int:
+    """Return the most rows of all heads of a unit. Four arrays of them may be as large as a block."""
+    return min(max(_ROWS_IN_ALL, most_tokens // 4), _COLUMNS_IN_ALL, most_tokens)
 
 
 def joined_keys(widest_bytes: int, block_bytes: int) -> int:
@@ -289,10 +297,11 @@ class _Limits(NamedTuple):
         tallest = [largest_cut(n, least_rows) for n in (call.n_queries, max(call.n_queries - 1, 1))]
         widest = block_bytes // 4 // (1 if call.is_bundled else min(tallest))
         columns = min(widest, _MOST_COLUMNS, most_tokens, call.n_keys)
-        rows_in_all = max(min(call.n_heads * rows, _ROWS_IN_ALL, most_tokens), rows)
-        keys_in_all = copied_keys = max(min(call.kv_heads * columns, _COLUMNS_IN_ALL, most_tokens), columns)
+        rows_in_all = max(min(call.n_heads * rows, _rows_in_all(most_tokens)), rows)
+        n_kv = call.batch * call.kv_heads
+        keys_in_all = copied_keys = max(min(n_kv * columns, _COLUMNS_IN_ALL, most_tokens), columns)
         if call.is_bundled:
-            together = min(call.kv_heads * call.n_keys, joined_keys(call.widest_bytes, block_bytes))
+            together = min(n_kv * call.n_keys, joined_keys(call.widest_bytes, block_bytes))
             copied_keys = max(keys_in_all, together)
         return cls(rows, columns, rows_in_all, keys_in_all, copied_keys * call.is_gathered)
 
@@ -308,7 +317,7 @@ def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     )
     bytes_held += limits.copied_keys * (call.width + call.value_width) * a
     bytes_held += _carefully(call, limits.keys_in_all, block)
-    bytes_held += mask_bytes(call, limits.rows)
+    bytes_held += mask_bytes(call, limits.rows) + (2 + a) * block * call.masks_differ  # those of a stack, and `hide`
     return bytes_held + SCORE_COPIES * block * a * changes_scores
 
 
@@ -334,7 +343,8 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += _TABLE_COPIES * _table_bytes(call, block_bytes) + mask_bytes(call, rows)
         tables += UNIT_BYTES * call.n_small_blocks
-    return tables + max(room, _numpy(call, careful_bytes(block_bytes), changes_scores))
+    of_a_head = replace(call, masks_differ=False)
+    return tables + max(room, _numpy(of_a_head, careful_bytes(block_bytes), changes_scores))
 
 
 def pairs_at_once(n_rows: int) -> int:

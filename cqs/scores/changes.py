@@ -139,14 +139,17 @@ class Scores:
     def vjp(self, xp: Namespace, scores: Array, queries: range, keys: range) -> VJP:
         """Apply `score_mod` to scaled scores `(t, s)` of one head, and return its vector-Jacobian product."""
         assert self.score_mod is not None
-        unmodified = replace(self, score_mod=None).apply(xp, scores, queries, keys)
+        unmodified = replace(self, score_mod=None).apply(xp, xp.asarray(scores, copy=True), queries, keys)
         q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
         k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
         leaves = () if self.captured is None else self.captured.leaves
         return vjp_of(self.score_mod, unmodified, q_idx, k_idx, leaves)
 
     def apply(self, xp: Namespace, scores: Array, queries: range, keys: range) -> Array:
-        """Return the new scores `(..., t, s)` of some queries and keys. The changes must be the same for all heads."""
+        """Return the new scores `(..., t, s)` of some queries and keys. The old ones may be overwritten.
+
+        The changes must be the same for all heads, except for an array as the bias that broadcasts to the scores.
+        """
         if self.softcap is not None:
             scores = _capped(xp, scores, self.softcap)
         q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
@@ -158,21 +161,20 @@ class Scores:
             # 8 bits of the slope times a distance below 65,536 are exact, so a large score is rounded only once
             mantissa, exponent = math.frexp(slope := self.bias.slopes[0])
             short = math.ldexp(int(mantissa * 256), exponent - 8)
-            scores = scores - (slope - short) * distances
+            scores -= (slope - short) * distances
             distances *= short
             scores -= distances
         elif isinstance(self.bias, Relative):
             table = xp.asarray(self.bias.table[..., self.distances(queries, keys)], device=scores.device)
             places = xp.reshape(k_idx - q_idx + (queries.stop - 1 - keys.start), (-1,))
             block = xp.reshape(xp.take(xp.reshape(table, (-1,)), places, axis=0), scores.shape[-2:])
-            scores = scores + xp.astype(block, scores.dtype)
+            scores += xp.astype(block, scores.dtype, copy=False)
         elif self.bias is not None:
             T, S = self.bias.shape[-2:]
             rows = slice(queries.start, queries.stop) if T > 1 else slice(None)
             columns = slice(keys.start, keys.stop) if S > 1 else slice(None)
-            block = self.bias[..., rows, columns]
-            block = xp.reshape(xp.asarray(block, device=scores.device), block.shape[-2:])
-            scores = scores + xp.astype(block, scores.dtype)
+            block = xp.asarray(self.bias[..., rows, columns], device=scores.device)
+            scores += xp.astype(xp.reshape(block, block.shape[-scores.ndim :]), scores.dtype, copy=False)
         if self.score_mod is not None:
             scores = xp.astype(self.score_mod(scores, q_idx, k_idx), scores.dtype)  # type: ignore[call-arg, misc]
         return scores

@@ -6,7 +6,8 @@ from math import prod
 from cqs.backward.candidate import GradientCandidate
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import blockwise_block, mask_bytes
+from cqs.schedule.scratch import mask_bytes
+from cqs.schedule.stacks import BlockSizes
 from cqs.second_pass.budget import SLOWDOWNS
 from cqs.tangents.passes import OF_OUTPUT, Pass
 from cqs.units import format_bytes
@@ -64,10 +65,9 @@ class TangentCandidate(GradientCandidate):
         return f"raise it: the {self.kind.results} themselves take {format_bytes(self.whole_bytes)}"
 
     def _scratch_bytes(self, call: CallShape) -> int:
-        """Bound the scratch memory of a thread: blocks of scores, their rows and keys, and the rows of one head."""
-        rows, columns = blockwise_block(self.grain.block_bytes)
-        rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
+        """Bound the scratch memory of a thread: blocks of scores, their rows and keys, and the rows of one stack."""
+        height, rows, columns, pairs = BlockSizes.of(call, self.grain.block_bytes)
         width = call.width + call.value_width
-        numbers = (_BLOCKS + _CHANGES * self.setting.changes_scores) * rows * columns + 10 * (rows + columns) * width
-        numbers += call.n_queries * (2 * width + _OF_A_ROW) * (self.n_groups > 1)  # strips are joined
-        return numbers * call.itemsize + mask_bytes(call, rows) + _MASK_BLOCKS * rows * columns * call.is_masked
+        numbers = (_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 10 * (rows + columns) * width
+        numbers += max(call.n_queries, rows) * (2 * width + _OF_A_ROW) * (self.n_groups > 1)  # strips are joined
+        return numbers * call.itemsize + mask_bytes(call, height) + _MASK_BLOCKS * pairs * call.is_masked

@@ -71,16 +71,16 @@ class Rows(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """Some queries and some keys of one head.
+    """Some queries and some keys of one head, or of a stack of heads.
 
     Parameters
     ----------
     rows : Rows
-        Queries, `(t, D)`.
+        Queries, `(*, t, D)`.
     chunks, chunks_dot : sequence of KeyChunk
-        Keys and values, `(s, D)` and `(s, E)`, side by side, and their tangents.
+        Keys and values, `(*, s, D)` and `(*, s, E)`, side by side, and their tangents.
     region, region_dot : Region
-        Mask and scores of this head, without a `score_mod`; and the same pairs with the tangent of the bias as a bias.
+        Mask and scores, without a `score_mod`; and the same pairs with the tangent of the bias as a bias.
     scale, dtype, block_bytes, space
         See `cqs.backward.differentiate`.
     """
@@ -97,24 +97,24 @@ class Head:
 
 
 def add_output_tangents(head: Head, sums: Array) -> None:
-    """Add to sums over keys, `(t, 2 E + 2)`: for the tangent of the output, the output, `lse_dot`, and the weights."""
+    """Add to sums over keys, `(*, t, 2 E + 2)`: for the output's tangent, the output, `lse_dot`, and the weights."""
     xp, E = namespace_of(sums=sums), head.chunks[0].v.shape[-1]
     for block in _blocks(head):
         moved, weights = block.scores_dot, block.weights
         block.hide(moved)
-        total, out = xp.sum(weights, axis=1), block.by_query((weights, block.keys.v))
-        mean = xp.sum(weights * moved, axis=1) / xp.where(total == 0, xp.ones_like(total), total)
-        moved -= mean[:, None]
+        total, out = xp.sum(weights, axis=-1), block.by_query((weights, block.keys.v))
+        mean = xp.sum(weights * moved, axis=-1) / xp.where(total == 0, xp.ones_like(total), total)
+        moved -= mean[..., None]
         moved *= weights
         out_dot = block.by_query((moved, block.keys.v), (weights, block.keys_dot.v))
-        sums[block.window, :E] += out_dot + mean[:, None] * out
-        sums[block.window, E:-2] += out
-        sums[block.window, -2] += xp.sum(moved, axis=1) + mean * total
-        sums[block.window, -1] += total
+        sums[..., block.window, :E] += out_dot + mean[..., None] * out
+        sums[..., block.window, E:-2] += out
+        sums[..., block.window, -2] += xp.sum(moved, axis=-1) + mean * total
+        sums[..., block.window, -1] += total
 
 
 def add_gradient_tangents(head: Head, dq: Array, gradients: Sequence[KeyChunk], bias_sums: Array | None) -> None:
-    """Add tangents of gradients to the accumulators of `cqs.backward.differentiate`, and of the queries `(t, D)`."""
+    """Add tangents of gradients to the accumulators of `cqs.backward.differentiate`, and to `dq`."""
     xp = namespace_of(dq=dq)
     for block in _blocks(head):
         rows, keys, keys_dot, weights = block.rows, block.keys, block.keys_dot, block.weights
@@ -122,9 +122,9 @@ def add_gradient_tangents(head: Head, dq: Array, gradients: Sequence[KeyChunk], 
         weights_dot = block.scores_dot
         weights_dot -= rows.lse_dot
         weights_dot *= weights
-        dscores = block.arrays.product("dscores", rows.dout, keys.v.T)
+        dscores = block.arrays.product("dscores", rows.dout, keys.v.mT)
         dscores -= rows.delta
-        dscores_dot = block.arrays.product("dscores_dot", rows.dout, keys_dot.v.T)
+        dscores_dot = block.arrays.product("dscores_dot", rows.dout, keys_dot.v.mT)
         dscores_dot -= rows.delta_dot
         dscores_dot *= weights
         dscores_dot += dscores * weights_dot
@@ -137,7 +137,7 @@ def add_gradient_tangents(head: Head, dq: Array, gradients: Sequence[KeyChunk], 
             dscores_dot *= block.slopes
             dscores *= block.slopes
         block.hide(weights_dot, dscores, dscores_dot)
-        dq[block.window, :] += head.scale * block.by_query((dscores_dot, keys.k), (dscores, keys_dot.k))
+        dq[..., block.window, :] += head.scale * block.by_query((dscores_dot, keys.k), (dscores, keys_dot.k))
         dk = head.scale * block.by_key((dscores_dot, rows.q), (dscores, rows.q_dot))
         add_at(dk, block.places, [chunk.k for chunk in gradients])
         add_at(block.by_key((weights_dot, rows.dout)), block.places, [chunk.v for chunk in gradients])
@@ -176,7 +176,7 @@ class _Block:
 
     def by_key(self, *terms: tuple[Array, Array]) -> Array:
         """Return the sum of products of numbers for each pair with numbers for each query."""
-        return sum(self.arrays.weighted("by_key", a.T, b, lambda: self._visible().T) for a, b in terms)
+        return sum(self.arrays.weighted("by_key", a.mT, b, lambda: self._visible().mT) for a, b in terms)
 
     def _visible(self) -> Booleans:
         return self.region.visible(self.queries, self.pieces)
@@ -192,17 +192,17 @@ def _blocks(head: Head) -> Iterator[_Block]:
         k, v = (arrays.joined(f"{name}{i}", [c[i] for c in chunks], places, head.dtype) for i in (0, 1))
         return KeyChunk(_dense(k), _dense(v))
 
-    for queries in arrays.rows(region, range(head.rows.q.shape[0]), most_rows):
-        window = slice(queries.start, queries.stop)
-        rows = Rows(*(x if x is None else _dense(xp.astype(x[window, :], head.dtype, copy=False)) for x in head.rows))
+    for queries in arrays.rows(region, range(head.rows.q.shape[-2]), most_rows):
+        window = ..., slice(queries.start, queries.stop), slice(None)
+        rows = Rows(*(x if x is None else _dense(xp.astype(x[window], head.dtype, copy=False)) for x in head.rows))
         q, q_dot, lse = rows.q * for_q, rows.q_dot * for_q, unseeing(xp, rows.lse)
         for pieces in column_blocks(region, queries, most_columns):
             raise_if_stopped()
             places = in_chunks(pieces, sizes)
             keys, keys_dot = joined("keys", head.chunks, places), joined("keys_dot", head.chunks_dot, places)
-            scores_dot = arrays.product("scores_dot", q_dot, keys.k.T)
-            scores_dot += arrays.product("scores", q, keys_dot.k.T)
-            scores = arrays.product("scores", q, keys.k.T)
+            scores_dot = arrays.product("scores_dot", q_dot, keys.k.mT)
+            scores_dot += arrays.product("scores", q, keys_dot.k.mT)
+            scores = arrays.product("scores", q, keys.k.mT)
             if for_scores != 1:
                 scores *= for_scores
                 scores_dot *= for_scores

@@ -6,16 +6,18 @@ from typing import Self
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
 from cqs.backend.threads import Workspace
 from cqs.backward import BiasShape, GradientResult
-from cqs.backward.per_head import for_each_head
+from cqs.backward.heads import keys_of_head
+from cqs.backward.stacks import for_each_stack, most_stacked
 from cqs.backward.task_sums import TaskSums
 from cqs.events import Emit
 from cqs.feeds import Feed
-from cqs.kernels import KeyChunk, Region
+from cqs.kernels import Region
+from cqs.kernels.stacked import StackRegions
 from cqs.masks import NoMask
 from cqs.one_task import for_one_task, refuse_other_tasks, scores_of_task
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Task
-from cqs.schedule.task import head_in_problem
+from cqs.schedule.stacks import Stack
 from cqs.scores import Scores
 from cqs.sources import Input, InputSource
 from cqs.sources.excerpts import rows_of_task, source_of_task
@@ -91,21 +93,23 @@ class TangentWorker:
         q = strips["q"][0]
         xp, of_bias = namespace_of(q=q), sums.next_of_bias(bundle, q)
         of_queries = sums.zeros((*q.shape[:-2], bundle.shape[0], self.kind.width(self.problem)), q)
-        regions = Region.of(bundle, self.problem.mask, self.scores), Region.of(bundle, NoMask(), self.scores_dot)
+        of_bundle = Region.of(bundle, self.problem.mask, self.scores), Region.of(bundle, NoMask(), self.scores_dot)
+        regions = [StackRegions(region, heads) for region in of_bundle]
 
-        def add(b: tuple[int, ...], g: int, h: int, bias_sums: Array | None, space: Workspace) -> None:
-            parts = {name: [strip[(*b, h, ...)] for strip in x] for name, x in strips.items()}
+        def add(stack: Stack, of_keys: Stack, bias_sums: Array | None, space: Workspace) -> None:
+            parts = {name: [strip[(*stack, ...)] for strip in x] for name, x in strips.items()}
             rows = Rows(**{name: x[0] if len(x) == 1 else concat_rows(xp, x) for name, x in parts.items()})
-            chunks, chunks_dot, gradients = ([KeyChunk(*(x[(*b, g, ...)] for x in c)) for c in some] for some in keys)
-            region, region_dot = (x.at(head_in_problem(heads, b, h)) for x in regions)
+            chunks, chunks_dot, gradients = (keys_of_head(some, of_keys) for some in keys)
+            region, region_dot = (x.at(stack) for x in regions)
             head = Head(
                 rows, chunks, chunks_dot, region, region_dot, self.problem.scale, of_queries.dtype,
                 self.grain.block_bytes, space,
             )  # fmt: skip
             if self.kind.is_of_gradients:
-                add_gradient_tangents(head, of_queries[(*b, h, ...)], gradients, bias_sums)
+                add_gradient_tangents(head, of_queries[(*stack, ...)], gradients, bias_sums)
             else:
-                add_output_tangents(head, of_queries[(*b, h, ...)])
+                add_output_tangents(head, of_queries[(*stack, ...)])
 
-        for_each_head(add, tuple(q.shape[:-2]), keys[0][0].k.shape[-3], of_bias, threads)
+        most = most_stacked(q, keys[0], self.grain.block_bytes)
+        for_each_stack(add, tuple(q.shape[:-2]), keys[0][0].k.shape[-3], most, of_bias, threads)
         sums.add_queries(bundle, of_queries)

@@ -1,0 +1,99 @@
+"""Derivatives by array code for stacks of heads, on threads that never add to the same numbers."""
+
+from collections.abc import Callable, Sequence
+from itertools import product
+from typing import TypeVar
+
+from cqs.backend.arrays import namespace_of, plain_arithmetic
+from cqs.backend.threads import Workspace, compute_threads
+from cqs.backward.heads import keys_of_head, rows_of_head
+from cqs.backward.kernel import QueryRows, differentiate
+from cqs.kernels import KeyChunk, Region
+from cqs.kernels.blocks import shape_of_call
+from cqs.kernels.stacked import StackRegions, part_of
+from cqs.schedule import HeadBlock
+from cqs.schedule.stacks import Stack, stack_cuts, stack_size
+from cqs.scores.score_mod_gradients import CapturedSums
+from cqs.types import Array
+
+__all__ = ["differentiate_stacks", "for_each_stack", "most_stacked", "share"]
+
+Item = TypeVar("Item")
+
+_ITEMS_OF_A_THREAD = 2
+
+
+def differentiate_stacks(
+    rows: QueryRows, chunks: Sequence[KeyChunk], gradients: Sequence[KeyChunk], *, scale: float, region: Region,
+    threads: int, block_bytes: int, heads: HeadBlock | None, bias_sums: Array | None,
+) -> Array:  # fmt: skip
+    """Compute what `cqs.backward.per_head.differentiate_per_head` computes, if there is no `score_mod`."""
+    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
+    regions = StackRegions(region, heads)
+
+    def add(stack: Stack, of_keys: Stack, sums: Array | None, space: Workspace) -> None:
+        dq[(*stack, ...)] = differentiate(
+            rows_of_head(rows, stack), keys_of_head(chunks, of_keys), keys_of_head(gradients, of_keys), scale=scale,
+            region=regions.at(stack), dtype=dq.dtype, block_bytes=block_bytes, space=space, bias_sums=sums,
+        )  # fmt: skip
+
+    most = most_stacked(rows.q, chunks, block_bytes)
+    for_each_stack(add, tuple(dq.shape[:-2]), chunks[0].k.shape[-3], most, bias_sums, threads)
+    return dq
+
+
+def most_stacked(q: Array, chunks: Sequence[KeyChunk], block_bytes: int) -> int:
+    """Return the most heads in a stack, for a call with these arrays."""
+    n_keys = sum(chunk.k.shape[-2] for chunk in chunks)
+    shape = shape_of_call(tuple(q.shape), tuple(chunks[0].v.shape), (n_keys,), 4, Region.whole(q.shape[-2], n_keys))
+    return stack_size(shape, block_bytes)
+
+
+def for_each_stack(
+    add: Callable[[Stack, Stack, Array | None, Workspace], None],
+    heads: tuple[int, ...],
+    n_kv_heads: int,
+    most: int,
+    bias_sums: Array | None,
+    threads: int,
+    captured: CapturedSums | None = None,
+) -> None:
+    """Call `add` for stacks of at most `most` of the heads `(*B, H)`, in a fixed order where they add to the same.
+
+    It gets the index of the query heads, that of their key heads, which are all different, the `(*, t, s)` sums of
+    their bias, and the buffers of its thread.
+    """
+    *batch, H = heads
+    shared, cuts = H // n_kv_heads, stack_cuts((*batch, n_kv_heads), most)
+    differs = [n > 1 for n in (heads if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
+    is_alone = all(is_own or n == 1 for is_own, n in zip(differs, heads, strict=True))
+
+    def work(item: tuple[list[int | slice], ...], space: Workspace) -> None:
+        with plain_arithmetic():  # a setting of each thread
+            for *b, g in product(*item):
+                for r in range(shared):
+                    h = g * shared + r if isinstance(g, int) else slice(g.start * shared + r, g.stop * shared, shared)
+                    add_stack((*b, h), (*b, g), space)
+
+    def add_stack(stack: Stack, of_keys: Stack, space: Workspace) -> None:
+        sums = None if bias_sums is None else part_of(bias_sums, stack)
+        # kept apart from other heads: if results are not finite, their rows are reset and computed again
+        own_sums = sums if is_alone or sums is None else namespace_of(sums=sums).zeros_like(sums)
+        add(stack, of_keys, own_sums, space)
+        if sums is not None and own_sums is not sums:
+            sums[...] += own_sums
+
+    axes = ([[cut] for cut in axis] if is_own else [axis] for axis, is_own in zip(cuts, differs, strict=True))
+    share(list(product(*axes)), work, threads, captured)
+
+
+def share(
+    items: list[Item], work: Callable[[Item, Workspace], None], threads: int, captured: CapturedSums | None
+) -> None:
+    """Share items between threads. Each head has whole gradients of captured tensors, so few are computed in a row."""
+    step = max(len(items), 1) if captured is None else _ITEMS_OF_A_THREAD * threads
+    with compute_threads() as shared:
+        for start in range(0, len(items), step):
+            shared.share(items[start : start + step], work, threads)
+            if captured is not None:
+                captured.gather()

@@ -1,0 +1,61 @@
+"""Stacks: short heads that array code computes together, along the leading axes of its arrays. Integers only.
+
+A block of scores takes dozens of array operations, and a few tenths of a millisecond of Python. In that time, BLAS
+multiplies the matrices of fifty heads of 16 tokens.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from cqs.schedule.call_shape import CallShape
+from cqs.schedule.scratch import LEAST_UNITS, blockwise_block
+from cqs.schedule.task import even_cuts
+
+__all__ = ["BlockSizes", "Stack", "is_short", "stack_cuts", "stack_size"]
+
+Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
+
+
+def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
+    """Cut each axis, so that a combination of cuts has at most `most` elements. The last axes stay whole if they can.
+
+    >>> stack_cuts((2, 4, 3), 7)
+    [[0, 1], [slice(0, 2, None), slice(2, 4, None)], [slice(0, 3, None)]]
+    """
+    axes: list[list[int | slice]] = []
+    for n in reversed(shape):
+        axes.insert(0, [cut.start if len(cut) == 1 else slice(cut.start, cut.stop) for cut in even_cuts(n, most)])
+        most = max(most // max(n, 1), 1)
+    return axes
+
+
+def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
+    """Whether heads of this size may be in a stack although their masks or scores differ."""
+    rows, columns = blockwise_block(block_bytes)
+    return 0 < n_queries * n_keys <= rows * rows and max(n_queries, n_keys) <= columns
+
+
+def stack_size(call: CallShape, block_bytes: int) -> int:
+    """Return the most key heads in a stack of derivatives, which is no larger than a block of one long head."""
+    if not is_short(call.n_queries, call.n_keys, block_bytes):
+        return 1
+    rows, columns = blockwise_block(block_bytes)
+    n = min(rows * columns // (call.n_queries * call.n_keys), columns // max(call.n_queries, call.n_keys))
+    return max(min(n, call.batch * call.kv_heads // LEAST_UNITS), 1) if call.is_shared else n
+
+
+class BlockSizes(NamedTuple):
+    """Most rows of one head in a block of derivatives; and its queries, keys and pairs over all heads of a stack."""
+
+    height: int
+    rows: int
+    columns: int
+    pairs: int
+
+    @classmethod
+    def of(cls, call: CallShape, block_bytes: int, has_stacks: bool = True) -> "BlockSizes":
+        """Return bounds for all calls up to these sizes."""
+        rows, columns = blockwise_block(block_bytes)
+        n = call.batch * call.kv_heads if has_stacks else 1
+        t, s = min(rows, call.n_queries), min(columns, call.n_keys)
+        return cls(t, min(n * t, columns), min(n * s, columns), min(n * t * s, rows * columns))
