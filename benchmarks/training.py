@@ -1,6 +1,7 @@
 """Training on batches of short texts: time of attention with its gradients, compared with PyTorch.
 
     python benchmarks/training.py                # a table, and benchmarks/results/training-<CPU>-<BLAS kernel>.json
+    python benchmarks/training.py --no-numba     # as if Numba were not installed; saved as training-no-numba-...
     python benchmarks/training.py --rounds 1     # quick; not saved
 
 Inputs are float32, with 12 heads of width 64. Masks and biases differ between texts or heads, so Python code for each
@@ -8,6 +9,7 @@ of them would take longer than computing them. Contestants take turns as in cpu.
 """
 
 import argparse
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -26,19 +28,22 @@ def main() -> None:
     """Run the benchmark and report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--no-numba", action="store_true")
+    arguments = parser.parse_args()
+    if arguments.no_numba:
+        os.environ["NUMBA_DISABLE_JIT"] = "1"
     torch.set_num_threads(available_cpus())
     torch.manual_seed(0)
     machine, rows = describe_machine(), []
     print(", ".join(f"{name}: {value}" for name, value in machine.items()))
     for n_texts, n_tokens in SIZES:
         for name, options in cases(n_texts, n_tokens).items():
-            seconds = interleaved(contestants(n_texts, n_tokens, options), rounds, pause=0.1)
+            seconds = interleaved(contestants(n_texts, n_tokens, options), arguments.rounds, pause=0.1)
             rows.append({"texts": n_texts, "tokens": n_tokens, "case": name, "seconds": seconds})
             cells = (f" {by} {1e3 * time:7.1f} ms" for by, time in seconds.items())
             print(f"{n_texts:3} x {n_tokens:3} {name:28}" + "".join(cells), flush=True)
-    if rounds == ROUNDS:
-        save("training", machine, rows=rows)
+    if arguments.rounds == ROUNDS:
+        save("training-no-numba" if arguments.no_numba else "training", machine, rows=rows)
 
 
 def cases(n_texts: int, n_tokens: int) -> dict[str, dict[str, Any]]:

@@ -10,9 +10,9 @@ from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import shape_of_call
-from cqs.kernels.stacked import StackRegions, part_of
+from cqs.kernels.stacked import StackRegions
 from cqs.schedule import HeadBlock
-from cqs.schedule.stacks import Stack, stack_cuts, stack_size
+from cqs.schedule.stacks import Stack, part_of, stack_cuts, stack_size
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 

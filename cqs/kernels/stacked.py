@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
 from math import prod
 
 import numpy as np
@@ -11,17 +10,15 @@ from cqs.broadcasting import index_before_broadcast
 from cqs.caching import lazy_property
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
-from cqs.masks import Dense, Mask, NoMask
+from cqs.kernels.stacked_masks import pairs_of_stack
+from cqs.masks import NoMask
 from cqs.masks.runs import gap_to_close, runs_around
-from cqs.masks.spans import pairs_of
 from cqs.schedule import HeadBlock
-from cqs.schedule.scratch import pairs_at_once
-from cqs.schedule.stacks import Stack
-from cqs.schedule.task import even_cuts
+from cqs.schedule.stacks import DistinctHeads, Stack, part_of
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array, Booleans, Namespace
 
-__all__ = ["StackRegions", "part_of"]
+__all__ = ["StackRegions"]
 
 
 class StackRegions:
@@ -34,7 +31,7 @@ class StackRegions:
     def at(self, stack: Stack) -> Region:
         """Return the region for blocks with an axis for each slice of `stack`. Heads that differ must be `is_short`."""
         region, stack = self._region, _in_problem(self._heads, stack)
-        distinct = _Distinct(stack, self._lead)
+        distinct = DistinctHeads(stack, self._lead)
         first = next(distinct.heads())
         if prod(distinct.shape) > 1:
             scores = region.scores and region.scores.at(first)
@@ -45,16 +42,6 @@ class StackRegions:
         return last[1]
 
 
-def part_of(array: Array, stack: Stack) -> Array:
-    """Return a stack's view of an array that broadcasts to `(*B, H, T, S)`. Axes of length 1 are not expanded.
-
-    >>> part_of(np.zeros((8, 1, 5, 5)), (3, slice(2, 4), slice(0, 6))).shape
-    (2, 1, 5, 5)
-    """
-    axes = zip(stack[len(stack) + 2 - array.ndim :], array.shape[:-2], strict=True)
-    return array[(*(i if n > 1 else slice(None) if isinstance(i, slice) else 0 for i, n in axes), ...)]
-
-
 def _in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
     """Turn an index into the arrays of a task into one into the `(*B, H)` of the problem."""
     if heads is None:
@@ -62,25 +49,6 @@ def _in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
     parts = iter(stack)
     index = (axis[next(parts)] if isinstance(axis, range) else axis for axis in (*heads.batch, heads.queries))
     return tuple(slice(i.start, i.stop, i.step) if isinstance(i, range) else i for i in index)
-
-
-class _Distinct:
-    """The heads of a stack that differ in something with the shape `lead`. `shape` broadcasts to that of the stack."""
-
-    def __init__(self, stack: Stack, lead: tuple[int, ...]) -> None:
-        axes = (range(i.stop)[i] if isinstance(i, slice) else range(i, i + 1) for i in stack)
-        lead = (1,) * (len(stack) - len(lead)) + lead
-        self._axes = [axis if n > 1 else axis[:1] for axis, n in zip(axes, lead, strict=True)]
-        self.shape = tuple(len(axis) for axis, i in zip(self._axes, stack, strict=True) if isinstance(i, slice))
-
-    def heads(self) -> Iterator[tuple[int, ...]]:
-        """Yield the index of each into `(*B, H)`."""
-        return product(*self._axes)
-
-    def places(self) -> Iterator[Stack]:
-        """Yield, for each, the index of all heads of the stack that are like it."""
-        axes: list[Sequence[int | slice]] = [range(n) if n > 1 else [slice(None)] for n in self.shape]
-        return product(*axes)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +98,7 @@ class _Stacked(Region):
             of_stack = replace(changes, bias=part_of(changes.bias, self.stack))
             replace(self.of_call, scores=of_stack).change(xp, scores, rows, pieces)
             return
-        distinct, rectangles = _Distinct(self.stack, changes.lead), list(self.rectangles(rows, pieces))
+        distinct, rectangles = DistinctHeads(self.stack, changes.lead), list(self.rectangles(rows, pieces))
         is_seen = None  # a function need not answer for keys that its head does not see, such as padding
         if changes.score_mod is not None and self.is_masked:
             is_seen = np.broadcast_to(self.visible(rows, pieces).any(axis=-2), (*distinct.shape, scores.shape[-1]))
@@ -145,33 +113,12 @@ class _Stacked(Region):
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""
         if rows not in self._last:
             self._last.clear()
-            self._last[rows] = self._evaluated(self.of_call.mask, rows)
+            self._last[rows] = pairs_of_stack(self.of_call, self.stack, rows)
         return self._last[rows]
 
     @lazy_property
     def _last(self) -> dict[range, Booleans]:
         return {}
-
-    def _evaluated(self, mask: Mask, rows: range) -> Booleans:
-        """Evaluate the masks of all heads: arrays and spans at once, and others one after the other."""
-        distinct = _Distinct(self.stack, mask.lead)
-        pairs = np.zeros((*distinct.shape, len(rows), self.n_columns), bool)
-        if type(mask) is Dense:
-            array = part_of(mask.array, self.stack)
-            for i, j, corner, queries, keys in self.rectangles(rows, [range(self.n_columns)]):
-                if (i, j) not in self.foreign:
-                    pairs[window_of(corner, queries, keys)] = array[window_of((queries[0], keys[0]), queries, keys)]
-        elif mask.has_spans and mask.has_edges and len(self.keys) == 1 and not self.foreign:
-            tokens, keys = self.tokens_of(np.arange(rows.start, rows.stop)), self.keys[0]
-            spans = mask.spans_of(list(distinct.heads()), tokens, keys).clip(keys.start, keys.stop)
-            return pairs_of(spans.reshape(2, 1, -1), keys).reshape(pairs.shape)
-        else:
-            masks = [mask.at(head) for head in distinct.heads()]
-            for cut in even_cuts(len(rows), max(pairs_at_once(len(rows)) // self.n_columns, 1)):
-                some = slice(cut.start, cut.stop)
-                for place, seen in zip(distinct.places(), self.pairs(masks, rows[some]), strict=True):
-                    pairs[(*place, some)] = seen
-        return pairs
 
 
 def _hull(is_seen: Booleans) -> range:

@@ -37,6 +37,15 @@ class RandomPairs(Mask):
             return range(round(self.probability * 2**32), 2**32)
         return range(round((1 - self.probability) * 2**32))
 
+    def visible_from(self, states: _Bits | np.uint32, q_idx: Integers, k_idx: Integers) -> Booleans:
+        """Compare the hash of each pair with a threshold, in heads with these `states`. All three are broadcast."""
+        hidden = self.hidden_hashes
+        if hidden.stop - hidden.start in (0, 2**32):
+            return np.full(np.broadcast_shapes(states.shape, q_idx.shape, k_idx.shape), not hidden)
+        of_rows = _hashed(_hashed(q_idx.astype(np.uint32)) ^ states)
+        hashes = _hashed(of_rows ^ k_idx.astype(np.uint32) * np.uint32(ODD))
+        return hashes < np.uint32(hidden.start) if self.is_complement else hashes >= np.uint32(hidden.stop)
+
     def classify(self, rows: range, cols: range) -> Coverage:
         """Return PARTIAL without evaluation if the rectangle is too large to be full or empty by chance."""
         area = len(rows) * len(cols)
@@ -112,13 +121,8 @@ class _OfHead(RandomPairs, EvaluatedMask):
         return np.full(len(heads), self.state, np.uint32)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
-        """Compare the hash of each pair with a threshold."""
-        hidden = self.hidden_hashes
-        if hidden.stop - hidden.start in (0, 2**32):
-            return np.full(np.broadcast_shapes(q_idx.shape, k_idx.shape), not hidden)
-        of_rows = _hashed(_hashed(q_idx.astype(np.uint32)) ^ np.uint32(self.state))
-        hashes = _hashed(of_rows ^ k_idx.astype(np.uint32) * np.uint32(ODD))
-        return hashes < np.uint32(hidden.start) if self.is_complement else hashes >= np.uint32(hidden.stop)
+        """Return True where the query sees the key."""
+        return self.visible_from(np.uint32(self.state), q_idx, k_idx)
 
 
 def _hashed(x: _Bits) -> _Bits:

@@ -1,17 +1,19 @@
-"""Stacks: short heads that array code computes together, along the leading axes of its arrays. Integers only.
+"""Stacks: short heads that array code computes together, along the leading axes of its arrays.
 
 A block of scores takes dozens of array operations, and a few tenths of a millisecond of Python. In that time, BLAS
 multiplies the matrices of fifty heads of 16 tokens.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import NamedTuple
 
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import LEAST_UNITS, blockwise_block
 from cqs.schedule.task import even_cuts
+from cqs.types import Array
 
-__all__ = ["BlockSizes", "Stack", "is_short", "stack_cuts", "stack_size"]
+__all__ = ["BlockSizes", "DistinctHeads", "Stack", "is_short", "part_of", "stack_cuts", "stack_size"]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
@@ -27,6 +29,36 @@ def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
         axes.insert(0, [cut.start if len(cut) == 1 else slice(cut.start, cut.stop) for cut in even_cuts(n, most)])
         most = max(most // max(n, 1), 1)
     return axes
+
+
+def part_of(array: Array, stack: Stack) -> Array:
+    """Return a stack's view of an array that broadcasts to `(*B, H, T, S)`. Axes of length 1 are not expanded.
+
+    >>> import numpy as np
+    >>> part_of(np.zeros((8, 1, 5, 5)), (3, slice(2, 4), slice(0, 6))).shape
+    (2, 1, 5, 5)
+    """
+    axes = zip(stack[len(stack) + 2 - array.ndim :], array.shape[:-2], strict=True)
+    return array[(*(i if n > 1 else slice(None) if isinstance(i, slice) else 0 for i, n in axes), ...)]
+
+
+class DistinctHeads:
+    """The heads of a stack that differ in something with the shape `lead`. `shape` broadcasts to that of the stack."""
+
+    def __init__(self, stack: Stack, lead: tuple[int, ...]) -> None:
+        axes = (range(i.stop)[i] if isinstance(i, slice) else range(i, i + 1) for i in stack)
+        lead = (1,) * (len(stack) - len(lead)) + lead
+        self._axes = [axis if n > 1 else axis[:1] for axis, n in zip(axes, lead, strict=True)]
+        self.shape = tuple(len(axis) for axis, i in zip(self._axes, stack, strict=True) if isinstance(i, slice))
+
+    def heads(self) -> Iterator[tuple[int, ...]]:
+        """Yield the index of each into `(*B, H)`."""
+        return product(*self._axes)
+
+    def places(self) -> Iterator[Stack]:
+        """Yield, for each, the index of all heads of the stack that are like it."""
+        axes: list[Sequence[int | slice]] = [range(n) if n > 1 else [slice(None)] for n in self.shape]
+        return product(*axes)
 
 
 def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
