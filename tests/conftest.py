@@ -121,6 +121,13 @@ def what_is_compiled_is_ready() -> None:
 
 
 @pytest.fixture(autouse=True)
+def random_numbers_do_not_depend_on_other_tests() -> None:
+    """Rewind the generator of the cases that several files share. Workers run tests in an order that varies."""
+    if (cases := sys.modules.get("test_numba_entries")) is not None:
+        cases.RNG.bit_generator.state = np.random.default_rng(0).bit_generator.state
+
+
+@pytest.fixture(autouse=True)
 def no_plan_is_remembered() -> None:
     """Clear the cached plans, because a test may change what plans depend on."""
     forget_plans()

@@ -91,11 +91,37 @@ def test_a_function_is_not_asked_about_padding_on_either_side(workers: int) -> N
 
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf])
-def test_padding_that_other_entries_see_has_no_effect(poison: float) -> None:
+def test_padding_that_other_entries_see_has_no_effect(poison: float, monkeypatch: pytest.MonkeyPatch) -> None:
     arrays, lengths = inputs(4, 4, 2, 20, 20), np.array([20, 0, 7, 13])
     is_padding = np.arange(20)[:, None] >= lengths[:, None, None, None]
     options = {"mask": KeyLengths(lengths, lengths), "bias": BIASES["heads"](4, 4, 20, 20)}
-    check(passes([np.where(is_padding, poison, x) for x in arrays], {}, **options), arrays, **options)
+    monkeypatch.delattr("cqs.kernels.numpy_unit._running_maximum")  # which would take several times as long
+    found = passes([np.where(is_padding, poison, x) for x in arrays], {}, **options)
+    np.testing.assert_equal(found, passes(arrays, {}, **options))
+
+
+@pytest.mark.parametrize("factor", [100, np.nan])
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_the_numbers_of_an_entry_do_not_change_the_bits_of_others(factor: float, dtype: str) -> None:
+    arrays = inputs(4, 2, 2, 16, 16, dtype)
+    before = passes(arrays, {}, is_causal=True)
+    for x in arrays:
+        x[0] *= factor
+    after = passes(arrays, {}, is_causal=True)
+    np.testing.assert_equal(*([x[1:] for x in (out, lse, *gradients)] for out, lse, gradients in (before, after)))
+
+
+def test_tangents_and_maps_are_those_of_the_formula() -> None:
+    (q, k, v), dots, bias = inputs(3, 4, 2, 9, 7, "float64"), inputs(3, 4, 2, 9, 7, "float64"), np.eye(4, 7)[:, None]
+    seen = MASKS["arrays of both"](3, 9, 7).array | (np.arange(7) == 0)
+    # a tiny imaginary step gives derivatives without cancellation
+    q_moved, k_moved, v_moved = (x + 1e-20j * dot for x, dot in zip((q, k, v), dots, strict=True))
+    weights = seen * np.exp(q_moved @ k_moved.repeat(2, axis=1).mT + bias)
+    lse, options = np.log(weights.sum(axis=-1).real), {"mask": seen, "bias": bias, "scale": 1.0}
+    weights /= weights.sum(axis=-1, keepdims=True)
+    found = output_tangents(Point(q, k, v, lse, **options), Direction(*dots, None, None))
+    np.testing.assert_allclose(found.out_dot, 1e20 * (weights @ v_moved.repeat(2, axis=1)).imag, atol=1e-12)
+    np.testing.assert_allclose(cqs.attention_map(q, k, lse=lse, **options), weights.real, atol=1e-12)
 
 
 @pytest.mark.parametrize("shape", [(40, 300), (8, 1, 40, 300), (1, 1, 3)])
@@ -120,6 +146,7 @@ def test_other_libraries_have_stacks() -> None:
 @pytest.mark.parametrize("bias", BIASES)
 def test_bits_do_not_depend_on_threads(bias: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_shape, "SHARED_FLOPS", 0)
+    monkeypatch.setattr("cqs.schedule.stacks.SHARED_FLOPS", 0)
     arrays = inputs(16, 4, 2, 20, 20)
     options = {"mask": MASKS["caches"](16, 20, 20), "bias": BIASES[bias](16, 4, 20, 20)}
     found = [passes(arrays, {"workers": 1, "engine": LocalEngine(n)}, **options) for n in (1, 3)]

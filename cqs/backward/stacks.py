@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from itertools import product
+from math import prod
 from typing import TypeVar
 
 from cqs.backend.arrays import namespace_of, plain_arithmetic
@@ -9,7 +10,6 @@ from cqs.backend.threads import Workspace, compute_threads
 from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.kernels import KeyChunk, Region
-from cqs.kernels.blocks import shape_of_call
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import HeadBlock
 from cqs.schedule.stacks import Stack, part_of, stack_cuts, stack_size
@@ -44,9 +44,9 @@ def differentiate_stacks(
 
 def most_stacked(q: Array, chunks: Sequence[KeyChunk], block_bytes: int) -> int:
     """Return the most heads in a stack, for a call with these arrays."""
-    n_keys = sum(chunk.k.shape[-2] for chunk in chunks)
-    shape = shape_of_call(tuple(q.shape), tuple(chunks[0].v.shape), (n_keys,), 4, Region.whole(q.shape[-2], n_keys))
-    return stack_size(shape, block_bytes)
+    T, D = q.shape[-2:]
+    *kv_heads, _, E = chunks[0].v.shape
+    return stack_size(prod(kv_heads), T, sum(chunk.k.shape[-2] for chunk in chunks), D + E, block_bytes)
 
 
 def for_each_stack(

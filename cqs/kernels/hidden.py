@@ -78,7 +78,7 @@ def _hidden_by_spans(mask: Mask, row: int, queries: range, keys: Integers, is_ow
 
 
 def hide(scores: Floats, hidden: Booleans | Literal[True]) -> None:
-    """Set the hidden scores of a NumPy array to -inf, in place, whatever they were. Invalid operations must not warn.
+    """Set the hidden scores of a NumPy array to -inf, in place, whatever they were. Call it in `plain_arithmetic`.
 
     A masked copy takes some time for each run of hidden pairs, in each head. `fmin` does not, and it ignores NaN.
     """

@@ -59,9 +59,8 @@ def attend_stacks(
     block_bytes: int,
 ) -> Partial:  # fmt: skip
     """Compute what `cqs.kernels.attend_per_head` computes, in one call. The heads must be `is_short`."""
-    regions = StackRegions(region, heads)
-    of_all = regions.at(tuple(slice(0, n) for n in q.shape[:-2]))
-    return replace(Call.of(q, chunks, scale, of_all, block_bytes), regions=regions).computed(threads)
+    call = Call.of(q, chunks, scale, region, block_bytes)
+    return replace(call, regions=StackRegions(region, heads)).computed(threads)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +84,7 @@ class Call:
     region: Region
     result: Partial
     block_bytes: int
-    regions: StackRegions | None = None  # if heads differ; `region` then only says how large blocks are
+    regions: StackRegions | None = None  # of the units, if `region` differs between heads
 
     @classmethod
     def of(cls, q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None, block_bytes: int) -> Self:
@@ -128,7 +127,7 @@ class Call:
         T = self.q.shape[-2]
         rows = masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes)
         if self.region.is_masked and self.regions is not None:  # to ask the masks of all heads would take long
-            rows = masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes, 0)
+            masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes, 0)
         elif self.region.is_masked:
             middle = range((T - rows) // 2, (T + rows) // 2)
             n_seen = sum(map(len, self.region.seen(middle)))

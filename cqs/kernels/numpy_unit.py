@@ -2,10 +2,11 @@
 
 There are two methods. The *optimistic* one exponentiates scores as they are, without subtracting a row maximum or
 rescaling earlier sums. It is as exact as the other, unless an exponential overflows or the sum of a row is small, which
-the sums show. In that case the unit is computed again with the usual *running maximum*.
+the sums show. In that case the unit is computed again with the usual *running maximum*. Rows that were exact keep their
+bits, so that batch entries which share a unit do not affect each other.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import log
 from typing import NamedTuple, Protocol
 
@@ -28,7 +29,7 @@ class LoadBlock(Protocol):
         """
 
     def visible(self, n: int) -> Booleans:
-        """Return which scores of the n-th block are visible, as an array that broadcasts to them."""
+        """Return which scores of the n-th block are visible, `(*, R, C)`."""
 
 
 class UnitBuffers(NamedTuple):
@@ -74,24 +75,26 @@ def attend_unit(
     divisor, lse, rest : array, `(*, R)`
         Divisor of these sums, and the natural log-sum-exp with its rounding error; see `Partial`.
     """
-    total = _optimistic(load, n_blocks, work, is_masked)
-    if total is not None:
+    total, is_exact = _optimistic(load, n_blocks, work, is_masked)
+    if is_exact is True:
         if not is_masked or total.all():
             return work.out, total, *_logarithm(total)
         lse, rest = _logarithm(divisor := np.where(total == 0, 1, total))
         return work.out, divisor, np.where(total == 0, -np.inf, lse), rest
-    total, top = _running_maximum(load, n_blocks, work)
+    total, top = _running_maximum(load, n_blocks, work, is_exact)
     is_lost = False  # whether sums of finite values may have overflowed
     if not are_finite(work.out):
-        total, top = _running_maximum(load, n_blocks, work, is_careful=True)
+        total, top = _running_maximum(load, n_blocks, work, is_exact, is_careful=True)
         is_lost = bool((~np.isfinite(work.out).all(axis=-1) & np.isfinite(total)).any())
     divisor, shift = np.where(total == 0, 1, total), np.where(total == 0, 0, top)
-    sums = log_sum(np, np.where(total == 0, -np.inf, top), shift, *_logarithm(divisor))
+    logs = _logarithm(divisor)
+    shifted = log_sum(np, np.where(total == 0, -np.inf, top), shift, *logs)
+    sums = np.where(is_exact, logs[0], shifted[0]), np.where(is_exact, logs[1], shifted[1])
     if not is_lost:
         return work.out, divisor, *sums
     # their means are finite; those that were finite before are kept, because small values would lose digits
     means = work.out / divisor[..., None]
-    _running_maximum(load, n_blocks, work, _SMALL, is_careful=True)
+    _running_maximum(load, n_blocks, work, is_exact, _SMALL, is_careful=True)
     work.out[...] /= (divisor * divisor.dtype.type(_SMALL))[..., None]
     np.copyto(work.out, means, where=np.isfinite(means))
     return work.out, np.ones_like(divisor), *sums
@@ -111,8 +114,8 @@ def _logarithm(total: Floats) -> tuple[Floats, Floats]:
     return rounded, (wide - rounded).astype(total.dtype)
 
 
-def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bool) -> Floats | None:
-    """Sum weights and weighted values without a maximum; return the sums of weights, or None if they may be inexact."""
+def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bool) -> tuple[Floats, Booleans | bool]:
+    """Sum weights and weighted values without a maximum; return the sums of weights, and which rows are exact."""
     out, product = work.out, work.product
     is_blind: Booleans | bool = is_masked  # which rows have seen no key so far: for these, a sum of 0 is exact
     for n in range(n_blocks):
@@ -124,13 +127,26 @@ def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bo
             total = sums
             _weigh(weights, values, out, product)
             if n_blocks > 1 and not _may_be_exact(total):
-                return None
+                return total, False
+            if is_masked and n_blocks == 1 and not are_finite(out):  # perhaps from padding that another head sees
+                _weigh(weights, _without_unseen(values, load.visible(n)), out, product)
         else:
             total += sums
             _weigh(weights, values, out, product, adds=True)
     least = (total if is_blind is False else total + is_blind).min()
-    is_exact = least >= _LEAST_SUM and total.max() < np.inf and are_finite(out)
-    return total if is_exact else None
+    if least >= _LEAST_SUM and total.max() < np.inf and are_finite(out):
+        return total, True
+    return total, (total >= _LEAST_SUM) & (total < np.inf) & np.isfinite(out).all(axis=-1)
+
+
+def _without_unseen(values: Sequence[Floats], visible: Booleans) -> Iterator[Floats]:
+    """Yield copies of the values, with zeros for the keys that no row of their head sees."""
+    is_unseen, first = ~np.asarray(visible.any(axis=-2)), 0
+    for piece in values:
+        copy = piece.copy()
+        copy[is_unseen[..., first : first + piece.shape[-2]]] = 0
+        yield copy
+        first += piece.shape[-2]
 
 
 def _still_blind(is_blind: Booleans | bool, scores: Floats) -> Booleans | bool:
@@ -176,16 +192,17 @@ def _may_be_exact(total: Floats) -> bool:
 
 
 def _running_maximum(
-    load: LoadBlock, n_blocks: int, work: UnitBuffers, factor: float = 1.0, is_careful: bool = False
-) -> tuple[Floats, Floats]:
-    """Sum weights relative to the largest score so far; return the sums and these maxima."""
+    load: LoadBlock, n_blocks: int, work: UnitBuffers, is_exact: Booleans | bool, factor: float = 1.0,
+    is_careful: bool = False,
+) -> tuple[Floats, Floats]:  # fmt: skip
+    """Sum weights relative to the largest score so far, or to 0 in exact rows; return the sums and these maxima."""
     out, product = work.out, work.product
     total = np.zeros(out.shape[:-1], out.dtype)
     top = np.full_like(total, -np.inf)
     out[...] = 0
     for n in range(n_blocks):
         weights, values = load(n)
-        new_top = np.maximum(top, weights.max(axis=-1))
+        new_top = np.where(is_exact, 0, np.maximum(top, weights.max(axis=-1)))
         shift = np.where(new_top == -np.inf, 0, new_top)  # avoids -inf - -inf = NaN while no key has been seen
         rescale = np.exp(top - shift)
         weights -= shift[..., None]
@@ -216,14 +233,14 @@ def _weigh(weights: Floats, values: Iterable[Floats], out: Floats, product: Floa
 
 def _add_what_is_not_finite(out: Floats, weights: Floats, values: Sequence[Floats], visible: Booleans) -> None:
     """Add infinite and NaN values to the rows that see them, and to no other row."""
-    visible = np.broadcast_to(visible, weights.shape)
     first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
     for piece in values:
         # the copies of so many keys take no more than those of the piece, or very little
         at_once = min(max(piece.shape[-2] // 4, _FEW_VALUES // piece.shape[-1], 1), _SOME_KEYS)
-        for g in np.ndindex(*piece.shape[:-2]):
-            head_values = piece[g]
-            keys = np.flatnonzero(~np.isfinite(head_values).all(axis=-1))
+        is_seen = visible[..., first : first + piece.shape[-2]].any(axis=-2)
+        matters = np.asarray(is_seen & ~np.isfinite(piece).all(axis=-1))
+        for g in map(tuple, np.argwhere(matters.any(axis=-1))):
+            head_values, keys = piece[g], np.flatnonzero(matters[g])
             for n in range(0, len(keys), at_once):
                 some_keys = keys[n : n + at_once]
                 columns = first + some_keys

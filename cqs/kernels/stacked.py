@@ -11,7 +11,6 @@ from cqs.caching import lazy_property
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
 from cqs.kernels.stacked_masks import pairs_of_stack
-from cqs.masks import NoMask
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.schedule import HeadBlock
 from cqs.schedule.stacks import DistinctHeads, Stack, part_of
@@ -34,8 +33,7 @@ class StackRegions:
         distinct = DistinctHeads(stack, self._lead)
         first = next(distinct.heads())
         if prod(distinct.shape) > 1:
-            scores = region.scores and region.scores.at(first)
-            return _Stacked(region.queries, region.keys, NoMask(), region.foreign, scores, of_call=region, stack=stack)
+            return _Stacked(region.queries, region.keys, region.mask, region.foreign, region.scores, stack=stack)
         key, last = index_before_broadcast(first, self._lead), self._last
         if last is None or last[0] != key:
             last = self._last = key, region.at(first)
@@ -55,17 +53,15 @@ def _in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
 class _Stacked(Region):
     """A region whose blocks have leading axes, along which mask or scores differ. For one thread.
 
-    Masks are evaluated pair by pair, which takes less time for short heads than classifying rectangles. Only the
-    methods below know of the heads: `mask` hides nothing, and `scores` are those of the first head.
+    Masks are evaluated pair by pair, which takes less time for short heads than classifying rectangles.
     """
 
-    of_call: Region
     stack: Stack  # index into the `(*B, H)` of the problem
 
     @lazy_property
     def is_masked(self) -> bool:
         """Whether a mask may hide anything."""
-        return not self.of_call.mask.hides_nothing
+        return not self.mask.hides_nothing
 
     def seen(self, rows: range, *, may_evaluate: bool = True) -> Iterator[range]:
         """Yield the columns that at least one of the rows sees, in any head."""
@@ -91,12 +87,12 @@ class _Stacked(Region):
 
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Change the scores of each head, in place. An array is added to all at once."""
-        changes = self.of_call.scores
+        changes = self.scores
         if changes is None:
             return
         if changes.score_mod is None and not isinstance(changes.bias, ALiBi | Relative | None):
             of_stack = replace(changes, bias=part_of(changes.bias, self.stack))
-            replace(self.of_call, scores=of_stack).change(xp, scores, rows, pieces)
+            Region(self.queries, self.keys, scores=of_stack).change(xp, scores, rows, pieces)
             return
         distinct, rectangles = DistinctHeads(self.stack, changes.lead), list(self.rectangles(rows, pieces))
         is_seen = None  # a function need not answer for keys that its head does not see, such as padding
@@ -113,7 +109,7 @@ class _Stacked(Region):
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""
         if rows not in self._last:
             self._last.clear()
-            self._last[rows] = pairs_of_stack(self.of_call, self.stack, rows)
+            self._last[rows] = pairs_of_stack(self, self.stack, rows)
         return self._last[rows]
 
     @lazy_property

@@ -23,6 +23,8 @@ def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable
         return weights @ values
     total = weights @ xp.where(is_finite, values, xp.zeros_like(values))
     seen = xp.asarray(visible(), device=weights.device)
+    if bool(xp.all(xp.all(is_finite, axis=-1) | ~xp.any(seen, axis=-2))):  # they are only padding
+        return total
     n_rows = total.shape[-2]
     step = max(n_rows // 8, 1)
     for start in range(0, n_rows, step):  # a few rows at a time, to save memory

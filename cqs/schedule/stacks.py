@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from cqs.schedule.call_shape import CallShape
+from cqs.schedule.call_shape import SHARED_FLOPS, CallShape, effort
 from cqs.schedule.scratch import LEAST_UNITS, blockwise_block
 from cqs.schedule.task import even_cuts
 from cqs.types import Array
@@ -67,13 +67,14 @@ def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
     return 0 < n_queries * n_keys <= rows * rows and max(n_queries, n_keys) <= columns
 
 
-def stack_size(call: CallShape, block_bytes: int) -> int:
-    """Return the most key heads in a stack of derivatives, which is no larger than a block of one long head."""
-    if not is_short(call.n_queries, call.n_keys, block_bytes):
+def stack_size(n_kv_heads: int, n_queries: int, n_keys: int, width: int, block_bytes: int) -> int:
+    """Return the most key heads in a stack of derivatives, given `width` = D + E. See `BlockSizes` for its memory."""
+    if not is_short(n_queries, n_keys, block_bytes):
         return 1
     rows, columns = blockwise_block(block_bytes)
-    n = min(rows * columns // (call.n_queries * call.n_keys), columns // max(call.n_queries, call.n_keys))
-    return max(min(n, call.batch * call.kv_heads // LEAST_UNITS), 1) if call.is_shared else n
+    n = min(rows * columns // (n_queries * n_keys), columns // max(n_queries, n_keys))
+    is_for_threads = effort(n_kv_heads, n_queries, n_keys, width) > SHARED_FLOPS
+    return max(min(n, n_kv_heads // LEAST_UNITS), 1) if is_for_threads else n
 
 
 class BlockSizes(NamedTuple):
