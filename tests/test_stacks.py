@@ -178,3 +178,16 @@ def test_no_more_is_held_than_projected(kind: str, B: int, T: int, S: int) -> No
     with plans() as chosen, tracing():
         cqs.attention_backward(out, *arrays, out, lse, kernel="blockwise", **options)
         assert tracemalloc.get_traced_memory()[1] <= chosen[-1].projected_bytes()
+
+
+@pytest.mark.parametrize(("B", "H", "T"), [(1, 1, 1), (1, 1, 37), (3, 2, 5)])
+def test_fortran_order_gives_the_bits_that_copies_in_other_processes_give(B: int, H: int, T: int) -> None:
+    arrays = list(np.random.default_rng(0).standard_normal((3, B, H, 37, 40), np.float32))
+    arrays[0] = arrays[0][:, :, :T]
+
+    def results(q: Any, k: Any, v: Any) -> list[Any]:
+        _, lse, gradients = passes([q, k, v], {})
+        tangents = output_tangents(Point(q, k, v, lse), Direction(q, k, v, None, None))
+        return [gradients, tangents, cqs.attention_map(q, k, lse=lse)]
+
+    np.testing.assert_equal(results(*map(np.asfortranarray, arrays)), results(*arrays))

@@ -113,7 +113,7 @@ def differentiate(
     for block in (part for some in blocks for part in arrays.rows(region, some, most_rows)):
         raise_if_stopped()
         window = slice(block.start, block.stop)
-        q, dout = (xp.astype(x[..., window, :], dtype, copy=False) for x in (rows.q, rows.dout))
+        q, dout = (arrays.converted(x[..., window, :], dtype) for x in (rows.q, rows.dout))
         lse, delta = lse_of_rows[..., window, None], rows.delta[..., window, None]
         scaled = q * for_q
         for pieces in column_blocks(region, block, most_columns):

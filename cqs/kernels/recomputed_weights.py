@@ -8,6 +8,7 @@ from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.threads import Workspace
 from cqs.kernels.blocks import sparse_rows
 from cqs.kernels.hidden import Hidden, hide
+from cqs.kernels.numpy_threads import is_blasable
 from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import are_finite, weighted_sum
 from cqs.schedule.task import even_cuts
@@ -63,6 +64,12 @@ class Blocks:
             return self.product(name, weights, values)
         return weighted_sum(self._xp, weights, values, visible)
 
+    def converted(self, x: Array, dtype: DType) -> Array:
+        """Return matrices in a dtype. NumPy's get contiguous rows: in other layouts, products round differently."""
+        if not self._is_numpy:
+            return self._xp.astype(x, dtype, copy=False)
+        return x if x.dtype == dtype and is_blasable(x) else x.astype(dtype, order="C")
+
     def joined(self, name: str, arrays: Sequence[Array], places: Sequence[tuple[int, range]], dtype: DType) -> Array:
         """Concatenate rows of arrays and convert them to a dtype.
 
@@ -70,7 +77,7 @@ class Blocks:
         """
         parts = [arrays[n][..., part.start : part.stop, :] for n, part in places]
         if len(parts) == 1:
-            return self._xp.astype(parts[0], dtype, copy=False)
+            return self.converted(parts[0], dtype)
         if not self._is_numpy:
             return concat_rows(self._xp, [self._xp.astype(part, dtype, copy=False) for part in parts])
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]

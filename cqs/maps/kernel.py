@@ -68,7 +68,7 @@ def sum_weights(
     for block in arrays.rows(region, range(q.shape[-2]), most[0]):
         raise_if_stopped()
         window = slice(block.start, block.stop)
-        scaled, block_lse = xp.astype(q[..., window, :], dtype, copy=False) * for_q, of_rows[..., window, None]
+        scaled, block_lse = arrays.converted(q[..., window, :], dtype) * for_q, of_rows[..., window, None]
         for pieces in column_blocks(region, block, most[1]):
             k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[-2] for x in keys]), dtype)
             scores = arrays.product("scores", scaled, k.mT)

@@ -29,8 +29,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import numpy as np
-
 from cqs.backend.arrays import namespace_of
 from cqs.backend.threads import Workspace, raise_if_stopped
 from cqs.backward.kernel import add_at, add_to_bias, slopes_of_cap
@@ -190,11 +188,11 @@ def _blocks(head: Head) -> Iterator[_Block]:
 
     def joined(name: str, chunks: Sequence[KeyChunk], places: list[tuple[int, range]]) -> KeyChunk:
         k, v = (arrays.joined(f"{name}{i}", [c[i] for c in chunks], places, head.dtype) for i in (0, 1))
-        return KeyChunk(_dense(k), _dense(v))
+        return KeyChunk(k, v)
 
     for queries in arrays.rows(region, range(head.rows.q.shape[-2]), most_rows):
         window = ..., slice(queries.start, queries.stop), slice(None)
-        rows = Rows(*(x if x is None else _dense(xp.astype(x[window], head.dtype, copy=False)) for x in head.rows))
+        rows = Rows(*(x if x is None else arrays.converted(x[window], head.dtype) for x in head.rows))
         q, q_dot, lse = rows.q * for_q, rows.q_dot * for_q, unseeing(xp, rows.lse)
         for pieces in column_blocks(region, queries, most_columns):
             raise_if_stopped()
@@ -216,8 +214,3 @@ def _blocks(head: Head) -> Iterator[_Block]:
                 region, arrays, queries, pieces, places, rows, keys, keys_dot, weights, hidden, scores_dot, slopes,
                 log_slopes_dot,
             )  # fmt: skip
-
-
-def _dense(x: Array) -> Array:
-    """Copy a NumPy array whose numbers are repeated, as those of a tangent of 0 are. BLAS does not take it."""
-    return np.ascontiguousarray(x) if isinstance(x, np.ndarray) and not all(x.strides) else x
