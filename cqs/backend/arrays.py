@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import product
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,6 +26,7 @@ from cqs.checks import refuse_ref
 from cqs.errors import BackendError
 from cqs.machine import available_cpus
 from cqs.schedule.scratch import MERGE_BLOCK
+from cqs.schedule.stacks import stack_cuts
 from cqs.types import Array, DType, Namespace
 
 __all__ = [
@@ -245,9 +247,8 @@ def row_dots(a: Array, b: Array, dtype: DType) -> Array:
     if not is_numpy(xp):
         return xp.sum(xp.astype(a, dtype, copy=False) * xp.astype(b, dtype, copy=False), axis=-1)
     dots = np.empty(a.shape[:-1], dtype)
-    step = max(MERGE_BLOCK // max(a[..., :1, :].size, 1), 1)
-    for rows in (slice(first, first + step) for first in range(0, a.shape[-2], step)):
-        dots[..., rows] = np.multiply(a[..., rows, :], b[..., rows, :], dtype=dtype, order="C").sum(axis=-1)
+    for rows in product(*stack_cuts(dots.shape, max(MERGE_BLOCK // max(a.shape[-1], 1), 1))):
+        dots[rows] = np.multiply(a[rows], b[rows], dtype=dtype, order="C").sum(axis=-1)
     return dots
 
 
