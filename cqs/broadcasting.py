@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from cqs.types import Array
 
-__all__ = ["broadcasts", "index_before_broadcast", "unexpanded"]
+__all__ = ["broadcasts", "index_before_broadcast", "part_of", "unexpanded"]
 
 
 def broadcasts(shape: Sequence[int], full: Sequence[int]) -> bool:
@@ -23,6 +23,17 @@ def index_before_broadcast(index: Sequence[int], shape: Sequence[int]) -> tuple[
     (2, 0)
     """
     return tuple(i if n > 1 else 0 for i, n in zip(index[len(index) - len(shape) :], shape, strict=True))
+
+
+def part_of(array: Array, heads: tuple[int | slice, ...]) -> Array:
+    """Return some heads of an array that broadcasts to `(*B, H, T, S)`. Axes of length 1 are not expanded.
+
+    >>> import numpy as np
+    >>> part_of(np.zeros((8, 1, 5, 5)), (3, slice(2, 4), slice(0, 6))).shape
+    (2, 1, 5, 5)
+    """
+    axes = zip(heads[len(heads) + 2 - array.ndim :], array.shape[:-2], strict=True)
+    return array[(*(i if n > 1 else slice(None) if isinstance(i, slice) else 0 for i, n in axes), ...)]
 
 
 def unexpanded(array: Array) -> Array:

@@ -47,8 +47,8 @@ def differentiate_per_head(
     The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.
     """
-    batch, has_mod = rows.q.shape[:-3], region.scores is not None and region.scores.score_mod is not None
-    if kernel is differentiate_heads and not has_mod and most_stacked(rows.q, chunks, block_bytes) > 1:
+    batch = rows.q.shape[:-3]
+    if kernel is differentiate_heads and not region.has_score_mod and most_stacked(rows.q, chunks, block_bytes) > 1:
         return differentiate_stacks(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes, heads=heads,
             bias_sums=bias_sums,

@@ -9,10 +9,11 @@ from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.threads import Workspace, compute_threads
 from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
+from cqs.broadcasting import part_of
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import HeadBlock
-from cqs.schedule.stacks import Stack, part_of, stack_cuts, stack_size
+from cqs.schedule.stacks import Stack, stack_cuts, stack_size
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 

@@ -20,7 +20,7 @@ Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, a
 HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is hidden, else where to ask the mask
 
 _SPAN_BYTES = 64  # temporary memory for each span of each row
-_MANY_HEADS = 4
+_MANY_HEADS = 4  # that share a mask; from there on, turning it into numbers for `fmin` pays
 _SHORT_RUN = 32  # columns; shorter runs of hidden pairs are slow to copy
 _FEW_EDGES = 4  # of a row of blocks: bands and triangles have large rectangles that need no evaluation
 

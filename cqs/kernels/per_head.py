@@ -35,6 +35,8 @@ def attend_per_head(
 ) -> Partial:
     """Call `attend` once if all heads share mask and scores, else for each batch entry or head that has its own.
 
+    The kernels for NumPy arrays compute short heads together even if they differ.
+
     See `cqs.kernels.Attend` for the arguments. `heads` says which heads of the problem q has; by default all of them.
     """
     run = partial(attend, scale=scale, threads=threads, block_bytes=block_bytes)
@@ -68,5 +70,4 @@ def attend_per_head(
 
 def _is_by_numpy(attend: Attend, region: Region) -> bool:
     """Whether the NumPy kernel computes a region. The compiled one passes a `score_mod` on to it."""
-    has_mod = region.scores is not None and region.scores.score_mod is not None
-    return attend is numpy_threads.attend or (attend is numba.attend and has_mod)
+    return attend is numpy_threads.attend or (attend is numba.attend and region.has_score_mod)

@@ -90,6 +90,11 @@ class Region:
         """Whether all batch entries and heads have the same mask and scores."""
         return self.mask.is_shared and prod(self.lead) == 1
 
+    @property
+    def has_score_mod(self) -> bool:
+        """Whether a function of the caller changes the scores."""
+        return self.scores is not None and self.scores.score_mod is not None
+
     def at(self, index: tuple[int, ...]) -> Self:
         """Return the region of one batch entry and head, given as an index into `(*B, H)`."""
         if self.mask.has_edges and not self.mask.lead and self.scores is None:

@@ -6,14 +6,14 @@ from math import prod
 
 import numpy as np
 
-from cqs.broadcasting import index_before_broadcast
+from cqs.broadcasting import index_before_broadcast, part_of
 from cqs.caching import lazy_property
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
 from cqs.kernels.stacked_masks import pairs_of_stack
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.schedule import HeadBlock
-from cqs.schedule.stacks import DistinctHeads, Stack, part_of
+from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array, Booleans, Namespace
 

@@ -5,13 +5,14 @@ from operator import and_
 
 import numpy as np
 
+from cqs.broadcasting import part_of
 from cqs.kernels.hidden import window_of
 from cqs.kernels.region import Region
 from cqs.masks import And, Dense, Mask, Random
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.spans import pairs_of
 from cqs.schedule.scratch import pairs_at_once
-from cqs.schedule.stacks import DistinctHeads, Stack, part_of
+from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans
 

@@ -1,4 +1,4 @@
-"""Stacks: short heads that array code computes together, along the leading axes of its arrays.
+"""Stacks: short heads that array code computes together, along the leading axes of its arrays. Integers only.
 
 A block of scores takes dozens of array operations, and a few tenths of a millisecond of Python. In that time, BLAS
 multiplies the matrices of fifty heads of 16 tokens.
@@ -11,9 +11,8 @@ from typing import NamedTuple
 from cqs.schedule.call_shape import SHARED_FLOPS, CallShape, effort
 from cqs.schedule.scratch import LEAST_UNITS, blockwise_block
 from cqs.schedule.task import even_cuts
-from cqs.types import Array
 
-__all__ = ["BlockSizes", "DistinctHeads", "Stack", "is_short", "part_of", "stack_cuts", "stack_size"]
+__all__ = ["BlockSizes", "DistinctHeads", "Stack", "is_short", "stack_cuts", "stack_size"]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
@@ -29,17 +28,6 @@ def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
         axes.insert(0, [cut.start if len(cut) == 1 else slice(cut.start, cut.stop) for cut in even_cuts(n, most)])
         most = max(most // max(n, 1), 1)
     return axes
-
-
-def part_of(array: Array, stack: Stack) -> Array:
-    """Return a stack's view of an array that broadcasts to `(*B, H, T, S)`. Axes of length 1 are not expanded.
-
-    >>> import numpy as np
-    >>> part_of(np.zeros((8, 1, 5, 5)), (3, slice(2, 4), slice(0, 6))).shape
-    (2, 1, 5, 5)
-    """
-    axes = zip(stack[len(stack) + 2 - array.ndim :], array.shape[:-2], strict=True)
-    return array[(*(i if n > 1 else slice(None) if isinstance(i, slice) else 0 for i, n in axes), ...)]
 
 
 class DistinctHeads:

@@ -74,7 +74,7 @@ def attend(
     """
     if _is_computed(q, chunks, scale, region):
         return _Call.of(q, chunks, scale, region, block_bytes).computed(threads)
-    if region is None or region.scores is None or region.scores.score_mod is None:
+    if region is None or not region.has_score_mod:
         block_bytes = careful_bytes(block_bytes)
     return numpy_threads.attend(q, chunks, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
 
