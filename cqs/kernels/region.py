@@ -198,10 +198,13 @@ class Region:
 
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Apply soft cap, bias and `score_mod` to the scaled scores of a block, in place. Any library."""
-        if self.scores is not None:
-            for _, _, corner, queries, keys in self.rectangles(rows, pieces):
-                window = window_of(corner, queries, keys)
-                scores[window] = self.scores.apply(xp, scores[window], queries, keys)
+        if self.scores is None:
+            return
+        parts = (rectangle[2:] for rectangle in self.rectangles(rows, pieces))
+        is_cap = self.scores.bias is None and not self.has_score_mod  # which does not depend on the tokens
+        for corner, queries, keys in [((0, 0), rows, range(sum(map(len, pieces))))] if is_cap else parts:
+            window = window_of(corner, queries, keys)
+            scores[window] = self.scores.apply(xp, scores[window], queries, keys)
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Set the hidden scores of a block to -inf, in place, whatever they were. Any library."""

@@ -1,12 +1,12 @@
 """The masks and scores of a stack of heads, as one region. See `cqs.schedule.stacks`."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import prod
 
 import numpy as np
 
-from cqs.broadcasting import index_before_broadcast, part_of
+from cqs.broadcasting import index_before_broadcast
 from cqs.caching import lazy_property
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
@@ -14,7 +14,6 @@ from cqs.kernels.stacked_masks import pairs_of_stack
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.schedule import HeadBlock
 from cqs.schedule.stacks import DistinctHeads, Stack
-from cqs.scores import ALiBi, Relative
 from cqs.types import Array, Booleans, Namespace
 
 __all__ = ["StackRegions"]
@@ -86,12 +85,11 @@ class _Stacked(Region):
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
-        """Change the scores of each head, in place. An array is added to all at once."""
+        """Change the scores of each head, in place; those of all at once if possible."""
         changes = self.scores
         if changes is None:
             return
-        if changes.score_mod is None and not isinstance(changes.bias, ALiBi | Relative | None):
-            of_stack = replace(changes, bias=part_of(changes.bias, self.stack))
+        if (of_stack := changes.of_stack(xp, self.stack)) is not None:
             Region(self.queries, self.keys, scores=of_stack).change(xp, scores, rows, pieces)
             return
         distinct, rectangles = DistinctHeads(self.stack, changes.lead), list(self.rectangles(rows, pieces))

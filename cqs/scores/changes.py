@@ -7,13 +7,14 @@ from typing import Any, Self
 
 import numpy as np
 
-from cqs.backend.arrays import is_cupy
-from cqs.broadcasting import index_before_broadcast
+from cqs.backend.arrays import is_cupy, is_numpy
+from cqs.broadcasting import index_before_broadcast, part_of
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
+from cqs.scores.by_distance import add_alibi, add_diagonals
 from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
 from cqs.scores.score_mod_gradients import VJP, CapturedSums, vjp_of
 from cqs.types import Array, Namespace
@@ -127,6 +128,21 @@ class Scores:
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
+    def of_stack(self, xp: Namespace, stack: tuple[int | slice, ...]) -> "Scores | None":
+        """Return the changes for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
+        bias = self.bias
+        if self.score_mod is not None:
+            return None
+        if isinstance(bias, ALiBi):
+            if not is_numpy(xp) or shape_of(bias.offset):
+                return None
+            bias = ALiBi(np.atleast_1d(bias.slopes[stack[-1]]).tolist(), bias.offset)
+        elif isinstance(bias, Relative):
+            bias = Relative(part_of(bias.table[..., None, :], stack)[..., 0, :])
+        elif bias is not None:
+            bias = part_of(bias, stack)
+        return replace(self, bias=bias)
+
     def of_task(self) -> "Scores":
         """Return the same changes, with new sums for the gradients of captured tensors."""
         return self if self.captured is None else replace(self, captured=CapturedSums(self.captured.leaves))
@@ -140,35 +156,21 @@ class Scores:
         """Apply `score_mod` to scaled scores `(t, s)` of one head, and return its vector-Jacobian product."""
         assert self.score_mod is not None
         unmodified = replace(self, score_mod=None).apply(xp, xp.asarray(scores, copy=True), queries, keys)
-        q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
-        k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
         leaves = () if self.captured is None else self.captured.leaves
-        return vjp_of(self.score_mod, unmodified, q_idx, k_idx, leaves)
+        return vjp_of(self.score_mod, unmodified, *_indices(xp, scores, queries, keys), leaves)
 
     def apply(self, xp: Namespace, scores: Array, queries: range, keys: range) -> Array:
         """Return the new scores `(..., t, s)` of some queries and keys. The old ones may be overwritten.
 
-        The changes must be the same for all heads, except for an array as the bias that broadcasts to the scores.
+        The changes must be the same for all heads, or come from `of_stack`.
         """
         if self.softcap is not None:
             scores = _capped(xp, scores, self.softcap)
-        q_idx = xp.arange(queries.start, queries.stop, device=scores.device)[:, None]
-        k_idx = xp.arange(keys.start, keys.stop, device=scores.device)
         if isinstance(self.bias, ALiBi):
-            # positions are relative to the first key, so that they lose fewer digits in the scores' dtype
-            from_first = xp.astype(q_idx + (self.bias.single_offset - keys.start), scores.dtype)
-            distances = xp.abs(from_first - xp.astype(k_idx - keys.start, scores.dtype))
-            # 8 bits of the slope times a distance below 65,536 are exact, so a large score is rounded only once
-            mantissa, exponent = math.frexp(slope := self.bias.slopes[0])
-            short = math.ldexp(int(mantissa * 256), exponent - 8)
-            scores -= (slope - short) * distances
-            distances *= short
-            scores -= distances
+            add_alibi(xp, scores, self.bias, queries, keys)
         elif isinstance(self.bias, Relative):
-            table = xp.asarray(self.bias.table[..., self.distances(queries, keys)], device=scores.device)
-            places = xp.reshape(k_idx - q_idx + (queries.stop - 1 - keys.start), (-1,))
-            block = xp.reshape(xp.take(xp.reshape(table, (-1,)), places, axis=0), scores.shape[-2:])
-            scores += xp.astype(block, scores.dtype, copy=False)
+            diagonals = self.bias.table[..., self.distances(queries, keys)]
+            add_diagonals(xp, scores, xp.asarray(diagonals, device=scores.device))
         elif self.bias is not None:
             T, S = self.bias.shape[-2:]
             rows = slice(queries.start, queries.stop) if T > 1 else slice(None)
@@ -176,12 +178,22 @@ class Scores:
             block = xp.asarray(self.bias[..., rows, columns], device=scores.device)
             scores += xp.astype(xp.reshape(block, block.shape[-scores.ndim :]), scores.dtype, copy=False)
         if self.score_mod is not None:
+            q_idx, k_idx = _indices(xp, scores, queries, keys)
             scores = xp.astype(self.score_mod(scores, q_idx, k_idx), scores.dtype)  # type: ignore[call-arg, misc]
         return scores
 
 
+def _indices(xp: Namespace, scores: Array, queries: range, keys: range) -> tuple[Array, Array]:
+    """Return the token numbers that a `score_mod` gets, `(t, 1)` and `(s,)`."""
+    q_idx, k_idx = (xp.arange(tokens.start, tokens.stop, device=scores.device) for tokens in (queries, keys))
+    return q_idx[:, None], k_idx
+
+
 def _capped(xp: Namespace, scores: Array, cap: float) -> Array:
-    """Return `cap * tanh(scores / cap)`."""
+    """Return `cap * tanh(scores / cap)`. The scores may be overwritten."""
+    if is_numpy(xp):
+        scores /= cap
+        return np.multiply(np.tanh(scores, out=scores), cap, out=scores)
     capped = xp.tanh(scores / cap) * cap
     if cap > _HUGE_CAP and is_cupy(xp):  # the quotient may be subnormal, which is 0 in CuPy
         return xp.where(xp.abs(scores) < _UNCAPPED, scores, capped)
