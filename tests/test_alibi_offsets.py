@@ -91,3 +91,13 @@ def test_offsets_must_be_whole_numbers_that_fit_the_batch() -> None:
         ALiBi([0.5], [1, 2.5])
     with pytest.raises(ShapeError, match=r"`offset` must broadcast to the batch dimensions, \*B = \(2, 3\)"):
         cqs.attention(*case(0)[0], bias=ALiBi.standard(4, [1, 2]))
+
+
+@pytest.mark.parametrize("distance", [2**17, -(2**20), 2**23])
+def test_distances_of_more_than_16_bits_are_exact(distance: int) -> None:
+    for seed in range(20):
+        x = np.random.default_rng(seed).standard_normal((2, 40, 4), np.float32)
+        bias = ALiBi([1e-4, 0.01], distance + seed)
+        for library, kernel in ((np, "numpy"), (array_api_strict, "blockwise")):
+            out = cqs.attention(*[library.asarray(x)] * 3, bias=bias, kernel=kernel)
+            assert_exact(np.from_dlpack(out), x, x, x, bias=bias)

@@ -46,6 +46,8 @@ class ALiBi:
     Positions are those in the arrays. So ALiBi is refused under `cqs.masks.Documents` that begin at other positions
     among the keys than among the queries, or of which there are several causal ones that end at other positions.
 
+    In float32, distances above 2^24 (16.8 million) are rounded. If a query sees no nearer keys, use float64.
+
     References
     ----------
     Press, Smith and Lewis, *Train Short, Test Long*, arXiv 2108.12409.

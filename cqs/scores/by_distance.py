@@ -5,6 +5,7 @@ ones. NumPy can view these as the matrix. The array API has no such view, so oth
 """
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -13,6 +14,8 @@ from cqs.scores.biases import ALiBi
 from cqs.types import Array, Floats, Namespace
 
 __all__ = ["add_alibi", "add_diagonals"]
+
+_SLOPE_BITS, _DISTANCE_BITS = 8, 16  # float32 has 24
 
 
 def add_diagonals(xp: Namespace, scores: Array, diagonals: Array) -> None:
@@ -31,27 +34,32 @@ def add_alibi(xp: Namespace, scores: Array, bias: ALiBi, queries: range, keys: r
     t, s = len(queries), len(keys)
     first = queries.start + bias.single_offset - keys.start  # from the first key, so that fewer digits are lost
     if is_numpy(xp):
-        distances = np.abs(np.arange(1 - t, s, dtype=np.int64) - first).astype(scores.dtype)
-        for parts in zip(*map(_split, bias.slopes), strict=True):
-            if any(parts):
-                factors = parts[0] if len(parts) == 1 else np.array(parts, scores.dtype)[:, None]
-                scores -= _toeplitz(factors * distances, t, s)
-        return
-    ((rest, short),) = map(_split, bias.slopes)
-    rows, columns = xp.arange(t, device=scores.device)[:, None] + first, xp.arange(s, device=scores.device)
-    distances = xp.abs(xp.astype(rows, scores.dtype) - xp.astype(columns, scores.dtype))
-    scores -= rest * distances
-    distances *= short
-    scores -= distances
+        distances = np.abs(np.arange(1 - t, s, dtype=np.int64) - first).astype(scores.dtype)  # (t + s - 1,)
+    else:
+        rows, columns = xp.arange(t, device=scores.device)[:, None] + first, xp.arange(s, device=scores.device)
+        distances = xp.abs(xp.astype(rows, scores.dtype) - xp.astype(columns, scores.dtype))  # (t, s)
+
+    def subtract(slopes: Sequence[float], distances: Array) -> None:
+        nonlocal scores
+        if any(slopes):
+            products = distances * (slopes[0] if len(slopes) == 1 else np.array(slopes, scores.dtype)[:, None])
+            scores -= _toeplitz(products, t, s) if is_numpy(xp) else products
+
+    # The first bits of slope and distance have an exact product. It comes last, so a large score is rounded only once.
+    step = 2.0 ** (max(first + t - 1, s - 1 - first).bit_length() - _DISTANCE_BITS)
+    if step > 1 and scores.dtype == xp.float32:
+        coarse = xp.floor(distances / step) * step
+        distances -= coarse
+        subtract(tuple(bias.slopes), distances)
+        distances = coarse
+    for parts in zip(*map(_split, bias.slopes), strict=True):
+        subtract(parts, distances)
 
 
 def _split(slope: float) -> tuple[float, float]:
-    """Return a slope without its first 8 bits, and these.
-
-    8 bits times a distance below 65,536 are exact in float32, so a large score is rounded only once.
-    """
+    """Return a slope without its first bits, and these."""
     mantissa, exponent = math.frexp(slope)
-    short = math.ldexp(int(mantissa * 256), exponent - 8)
+    short = math.ldexp(int(mantissa * 2**_SLOPE_BITS), exponent - _SLOPE_BITS)
     return slope - short, short
 
 
