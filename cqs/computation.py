@@ -3,7 +3,8 @@
 import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 from time import perf_counter
 from typing import cast
 
@@ -12,9 +13,10 @@ from cqs.events import Emit, TaskRetried, TileDone
 from cqs.feeds import Direct, Feed
 from cqs.kernel_events import kernel_events
 from cqs.kernels import Attend, KeyChunk, Region, attend_per_head
+from cqs.kernels.in_place import attend_in_place
 from cqs.kernels.registry import merge_for
 from cqs.masks import Coverage, Mask
-from cqs.partial import Partial, copy_into, merge_into
+from cqs.partial import Partial, RowRuns, copy_into, merge_into
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, Strip, Task, divide
 from cqs.schedule.task import Read, parts_of
@@ -40,28 +42,36 @@ class Computation:
     threads: int
     emit: Emit
 
-    def partials(self, task: Task, feed: Feed) -> tuple[Partial, ...]:
+    def partials(self, task: Task, feed: Feed) -> Sequence[Partial]:
         """Compute a task, in parts if it does not fit in memory, and return the result of each strip."""
         return (
             tuple(self._compute_streamed(task, feed)) if self.grain.is_streamed else self._compute_resident(task, feed)
         )
 
-    def _compute_resident(self, task: Task, feed: Feed, depth: int = 1) -> tuple[Partial, ...]:
+    def _compute_resident(self, task: Task, feed: Feed, depth: int = 1) -> Sequence[Partial]:
         """Compute a task that holds all its keys. If memory runs out, compute the remaining strips in parts."""
-        done: list[Partial] = []
+        done: list[Sequence[Partial]] = []
         try:
             for partials in self._compute_bundles(task, feed):
-                done += partials
-            return tuple(done)
+                done.append(partials)  # noqa: PERF402  # they are needed after an error
+            return done[0] if len(done) == 1 else tuple(chain(*done))
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
             reason = repr(error)
         feed.skip(task.index)  # outside the `except` block, so that the failed call's arrays are freed
-        return (*done, *self._divide_and_compute(_rest(task, len(done)), reason, depth))
+        rest = replace(task, bundles=task.bundles[len(done) :])
+        return (*chain(*done), *self._divide_and_compute(rest, reason, depth))
 
-    def _compute_bundles(self, task: Task, feed: Feed) -> Iterator[list[Partial]]:
-        """Read and hold all keys of the task, and yield the results of its strips, bundle by bundle."""
+    def _compute_bundles(self, task: Task, feed: Feed) -> Iterator[Sequence[Partial]]:
+        """Yield the results of the strips of a task, bundle by bundle."""
+        inputs = feed.all_tokens(task.heads) if type(feed) is Direct and self.emit is None else None
+        if inputs is None:
+            return self._read_and_compute(task, feed)
+        return (_rows_of(self._attend_in_place(task, bundle, *inputs), bundle) for bundle in task.bundles)
+
+    def _read_and_compute(self, task: Task, feed: Feed) -> Iterator[Sequence[Partial]]:
+        """Do what `_compute_bundles` does, by reading and holding all keys of the task."""
         chunks: dict[Group, KeyChunk] = {}
         queries: list[Array] = []
         try:
@@ -71,7 +81,7 @@ class Computation:
                 queries += (feed.take(Read("queries", s.query, task.heads), task.index) for s in bundle.strips)
                 partial = self._attend(task, bundle, queries, [chunks[key] for key in bundle.keys])
                 _let_go(feed, queries)
-                yield list(_rows_of(partial, bundle))
+                yield _rows_of(partial, bundle)
         finally:
             queries += chunks.values()
             chunks.clear()
@@ -186,6 +196,14 @@ class Computation:
                 heads=task.heads,
             )
 
+    def _attend_in_place(self, task: Task, bundle: Bundle, q: Array, keys: KeyChunk) -> Partial:
+        """Call the kernel, given all tokens."""
+        region, block_bytes = Region.of(bundle, self.problem.mask, self.scores), self.grain.block_bytes
+        return attend_in_place(
+            self.attend, q, keys, scale=self.problem.scale, region=region, threads=self.threads,
+            block_bytes=block_bytes, heads=task.heads,
+        )  # fmt: skip
+
 
 def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     """Drop rows at both ends that see none of the keys, such as those beyond a window.
@@ -207,16 +225,9 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     return rows[first : max(stop, first)]
 
 
-def _rows_of(partial: Partial, bundle: Bundle) -> Iterator[Partial]:
-    """Yield the result of each strip of a bundle."""
-    if len(bundle.strips) == 1:
-        yield partial
-        return
-    first = 0
-    for strip in bundle.strips:
-        rows = slice(first, first + len(strip.query))
-        yield partial.at(..., rows)
-        first = rows.stop
+def _rows_of(partial: Partial, bundle: Bundle) -> Sequence[Partial]:
+    """Return the result of each strip of a bundle."""
+    return (partial,) if len(bundle.strips) == 1 else RowRuns(partial, bundle.rows)
 
 
 def _of_strip(task: Task, strip: Strip) -> Task:
@@ -228,14 +239,6 @@ def _let_go(feed: Feed, groups: list[Array]) -> None:
     """Empty a list while its groups are released, so that their memory is free before the feed reads more."""
     feed.release(groups.pop(0) for _ in range(len(groups)))
     groups.clear()
-
-
-def _rest(task: Task, n_done: int) -> Task:
-    """Return the task without the bundles that contain its first `n_done` strips."""
-    bundles, n = list(task.bundles), 0
-    while bundles and n < n_done:
-        n += len(bundles.pop(0).strips)
-    return Task(task.index, tuple(bundles), task.heads)
 
 
 def joined(task: Task, results: Sequence[tuple[Task, Sequence[Partial]]]) -> tuple[Partial, ...]:

@@ -6,14 +6,17 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
 from time import perf_counter
-from typing import Protocol
+from typing import Protocol, cast
+
+import numpy as np
 
 from cqs.events import BytesRead, Emit
 from cqs.kernels import KeyChunk
 from cqs.machine import has_threads
 from cqs.problem import bytes_of
-from cqs.schedule.task import PlannedRead, Read
-from cqs.sources import Source
+from cqs.schedule.task import HeadBlock, PlannedRead, Read
+from cqs.sources import ArraySource, InputSource, Source
+from cqs.sources.arrays import ArrayInput
 from cqs.sources.hdf5 import holds_hdf5_lock
 from cqs.types import Array
 
@@ -64,6 +67,19 @@ class Direct:
         if self._emit is not None:
             self._emit(BytesRead(task=task, start=start, what=read.what, n_bytes=n_bytes_of(groups)))
         return groups
+
+    def all_tokens(self, heads: HeadBlock | None) -> tuple[Array, KeyChunk] | None:
+        """Return views of all queries, keys and values of some heads, if nobody needs to know of single reads."""
+        if self._emit is not None or type(self._source) not in (ArraySource, InputSource):  # not their subclasses
+            return None
+        source = cast(InputSource, self._source)
+        arrays = [x.array for x in (source.q, source.k, source.v) if type(x) is ArrayInput]
+        if list(map(type, arrays)) != [np.ndarray] * 3:
+            return None
+        q, k, v = arrays
+        if heads is None:
+            return q, KeyChunk(k, v)
+        return q[heads.of_queries], KeyChunk(k[heads.of_keys], v[heads.of_keys])
 
     def release(self, groups: Iterable[Loaded]) -> None:
         """Do nothing: groups are freed when nothing refers to them."""

@@ -1,14 +1,15 @@
 """A partial result of attention, and the operation that merges two of them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, overload
 
 import numpy as np
 
 from cqs.backend.arrays import is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.backend.cuda import arrays_device
+from cqs.caching import lazy_property
 from cqs.cuda import merge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import dtype_name
@@ -17,7 +18,18 @@ from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Namespace
 
-__all__ = ["LogSum", "Merge", "Partial", "copy_into", "log_sum", "merge", "merge_into", "merge_weights", "two_sum"]
+__all__ = [
+    "LogSum",
+    "Merge",
+    "Partial",
+    "RowRuns",
+    "copy_into",
+    "log_sum",
+    "merge",
+    "merge_into",
+    "merge_weights",
+    "two_sum",
+]
 
 _ALL = slice(None)
 
@@ -75,6 +87,44 @@ class Partial:
         """Return it as writable NumPy arrays."""
         arrays = (on_host(x) for x in (self.out, self.lse, self.rest) if x is not None)
         return type(self)(*(np.require(x, requirements="W") for x in arrays))  # copies where DLPack forbids it
+
+
+@dataclass(frozen=True, eq=False)
+class RowRuns(Sequence[Partial]):
+    """A sequence of partial results that are runs of rows of a single one. Their views are made when asked for.
+
+    Parameters
+    ----------
+    whole : Partial
+        Result that has all the rows.
+    runs : sequence of range
+        Rows of each item.
+    """
+
+    whole: Partial
+    runs: Sequence[range]
+
+    def __reduce__(self) -> tuple[Any, ...]:  # views would be pickled as copies
+        return type(self), (self.whole, self.runs)
+
+    def __len__(self) -> int:
+        return len(self.runs)
+
+    def __iter__(self) -> Iterator[Partial]:
+        return iter(self._views)
+
+    @overload
+    def __getitem__(self, index: int) -> Partial: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> tuple[Partial, ...]: ...
+
+    def __getitem__(self, index: int | slice) -> Partial | tuple[Partial, ...]:
+        return self._views[index]
+
+    @lazy_property
+    def _views(self) -> tuple[Partial, ...]:
+        return tuple(self.whole.at(..., slice(run.start, run.stop)) for run in self.runs)
 
 
 class LogSum(NamedTuple):

@@ -1,14 +1,14 @@
 """Storage for incomplete rows of the output: the output itself, memory, or a scratch file."""
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
 import numpy as np
 
 from cqs.backend.arrays import namespace_of
 from cqs.errors import OutputError
-from cqs.partial import Merge, Partial, copy_into
+from cqs.partial import Merge, Partial, RowRuns, copy_into
 from cqs.schedule import HeadBlock, Strip
 from cqs.schedule.memory import UNSEEN_BYTES
 from cqs.schedule.task import even_cuts
@@ -20,7 +20,7 @@ __all__ = ["FileSums", "MemorySums", "OutputSums", "Sums"]
 class Sums(Protocol):
     """Incomplete rows of one block of heads, which partial results are merged into."""
 
-    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
+    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips; return the number of bytes written to and read from a file."""
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
@@ -41,18 +41,18 @@ class OutputSums:
         total.out[...] = 0
         total.lse[...] = -xp.inf
 
-    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
+    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips."""
-        merged: list[tuple[Partial, Partial]] = []
-        for strip, partial in zip(strips, partials, strict=True):
-            total, place = self._rows(heads, strip.query.tokens), (heads, strip.query.start)
-            if place in self._begun:
-                merged.append((total, partial))
-            else:  # the first result for these rows
+        later: list[int] = []  # strips whose rows have a result already
+        for n, strip in enumerate(strips):
+            if (place := (heads, strip.query.start)) in self._begun:
+                later.append(n)
+            else:
                 self._begun.add(place)
-                copy_into(total, partial)
-        if merged:
-            self._merge(self._xp, *zip(*merged, strict=True))
+                copy_into(self._rows(heads, strip.query.tokens), partials[n])
+        if later:
+            total = self._total if heads is None else self._total.at(*heads.of_queries, slice(None))
+            self._merge(self._xp, RowRuns(total, [strips[n].query.tokens for n in later]), _some(partials, later))
         return 0
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
@@ -63,6 +63,12 @@ class OutputSums:
     def _rows(self, heads: HeadBlock | None, rows: range) -> Partial:
         lead = (...,) if heads is None else heads.of_queries
         return self._total.at(*lead, slice(rows.start, rows.stop))
+
+
+def _some(partials: Sequence[Partial], chosen: list[int]) -> Sequence[Partial]:
+    if isinstance(partials, RowRuns):
+        return RowRuns(partials.whole, [partials.runs[n] for n in chosen])
+    return [partials[n] for n in chosen]
 
 
 class MemorySums:
@@ -86,11 +92,11 @@ class MemorySums:
         self._sums: OutputSums | None = None
         self._heads: HeadBlock | None = None
 
-    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
+    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips."""
         if not partials:  # the task sees no keys, so it does not show the device of other results
             return 0
-        out = partials[0].out
+        out = (partials.whole if isinstance(partials, RowRuns) else partials[0]).out
         self._xp, self._dtype, self._device = namespace_of(out=out), out.dtype, out.device
         return self._of(heads).add(None, strips, partials)
 
@@ -139,7 +145,7 @@ class FileSums:
         self._heads: HeadBlock | None = None
         self._begun: dict[int, int] = {}  # first row of each group, and the row after its last
 
-    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: tuple[Partial, ...]) -> int:
+    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips. A group must have the same rows each time."""
         if heads != self._heads:
             self._heads, self._begun = heads, {}

@@ -12,7 +12,7 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, TileEr
 from cqs.events import BytesWritten, Emit, ResultMerged
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
-from cqs.partial import LogSum, Partial, merge_weights, two_sum
+from cqs.partial import LogSum, Partial, RowRuns, merge_weights, two_sum
 from cqs.problem import DTYPES, bytes_of, dtype_name
 from cqs.schedule import HeadBlock, Plan, Strip, Task
 from cqs.schedule.memory import SINK_ROWS, UNSEEN_BYTES
@@ -254,20 +254,23 @@ class Tiler:
             computed, planned = ("with", "without") if result.changes_scores else ("without", "with")
             fault = f"task {task.index} was computed {computed} a change of scores, and planned {planned}"
             raise TileError(f"{fault}; give `Worker` the `scores` that the plan was made for")
-        strips, leading = task.strips, self._leading(task.heads)
-        for strip, partial in zip(strips, result.partials, strict=False):
-            self._check_partial(strip, partial, leading)
+        strips, leading, partials = task.strips, self._leading(task.heads), result.partials
+        if isinstance(partials, RowRuns) and len(task.bundles) == 1 and partials.runs == task.bundles[0].rows:
+            self._check_partial(strips[0], partials.whole, (*leading, partials.runs[-1].stop))
+            return
+        for strip, partial in zip(strips, partials, strict=False):
+            self._check_partial(strip, partial, (*leading, len(strip.query)))
         if len(result.partials) < len(strips):
             tile = strips[len(result.partials)].tiles[0]
             raise TileError(f"{tile} is missing from the result of task {task.index}")
         if len(result.partials) > len(strips):
             raise TileError(f"task {task.index} has {len(strips)} strips, but {len(result.partials)} results came")
 
-    def _check_partial(self, strip: Strip, partial: Partial, leading: tuple[int, ...]) -> None:
+    def _check_partial(self, strip: Strip, partial: Partial, rows: tuple[int, ...]) -> None:
         if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
             remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
             raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)
-        expected = (*leading, len(strip.query), self._plan.problem.value_width)
+        expected = (*rows, self._plan.problem.value_width)
         sums = partial.lse if partial.rest is None else partial.rest  # None for CuPy
         if partial.out.shape != expected or not partial.lse.shape == sums.shape == expected[:-1]:
             shapes = ", ".join(f"{tuple(x.shape)}" for x in (partial.out, partial.lse, sums))

@@ -1,7 +1,7 @@
 """The Worker: computes the partial results of a task from a source. It keeps no state and does not communicate."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -36,7 +36,7 @@ class TaskResult:
     ----------
     task : Task
         Task that was computed.
-    partials : tuple of Partial
+    partials : sequence of Partial
         Output and log-sum-exp of each strip. The output is `(*B, H, t, E)` for the t queries of the strip, or
         `(*task.heads.shape, t, E)` if the task covers only some heads. They are of different queries, so they are
         merged with those of other tasks, and not with each other.
@@ -49,7 +49,7 @@ class TaskResult:
     """
 
     task: Task
-    partials: tuple[Partial, ...]
+    partials: Sequence[Partial]
     events: tuple[Event, ...] = ()
     changes_scores: bool = False
     signature: str | None = None

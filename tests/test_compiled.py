@@ -234,7 +234,7 @@ def test_queries_are_put_side_by_side(n_rows: int, lane: int, n_lanes: int, widt
     q = np.random.default_rng(width).standard_normal((100, n_rows + 2, width), dtype=np.float32)
     rows, panel = np.full((2, 64, 64), np.nan, np.float32)
     room, factor = (rows.ctypes.data, panel.ctypes.data), np.float32(3)
-    reading.pack_queries(places([q], 0)[:, 0], 0, 10, 1, n_rows, lane, n_lanes, factor, *room)
+    reading.pack_queries(places([q], 0)[:, 0], 0, 0, 10, 1, n_rows, lane, n_lanes, factor, *room)
     expected = q[10:, 1 : n_rows + 1].reshape(-1, width)[lane : lane + n_lanes] * factor
     np.testing.assert_array_equal(panel[:width, :n_lanes], expected.T)
     np.testing.assert_array_equal(panel[:width, n_lanes : reading.padded(n_lanes)], 0)

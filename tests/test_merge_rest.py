@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cqs.errors import BackendError, DTypeError, ShapeError
-from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba import merging as numba
 from cqs.partial import Partial, merge, merge_into
 
 Merging = Callable[[Partial, Partial], Partial]

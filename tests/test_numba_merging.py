@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.kernels import KERNELS
-from cqs.kernels.numba import kernel as numba
-from cqs.kernels.numba.kernel import merge_into
+from cqs.kernels.numba import merging as numba
+from cqs.kernels.numba.merging import merge_into
 from cqs.partial import Partial
 
 
@@ -53,7 +53,7 @@ def test_two_results_are_merged_in_place(seed: int, shape: tuple[int, ...], spre
 
 
 def test_many_rows_are_merged_likewise() -> None:
-    a, b = (partial_of(seed, (4, 700, 33), 3.0) for seed in (1, 2))
+    a, b = (partial_of(seed, (4, 2100, 33), 3.0) for seed in (1, 2))
     total = Partial(a.out.copy(), a.lse.copy())
     assert b.out.size > numba._FEW
     merge_into(np, [total], [b])

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from cqs.backend import Device
+from cqs.backend.arrays import concat_rows, namespace_of
 from cqs.errors import ShapeError
 from cqs.kernels.region import Region
 from cqs.partial import Partial
@@ -11,7 +12,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Namespace
 
-__all__ = ["Attend", "KeyChunk", "Request", "check_chunks"]
+__all__ = ["Attend", "KeyChunk", "Request", "check_chunks", "gathered"]
 
 
 class Request(NamedTuple):
@@ -54,6 +55,13 @@ def check_chunks(q: Array, chunks: Sequence[KeyChunk], region: Region | None) ->
         got = ", ".join(f"{x.shape} of {x.dtype}" for x in (q, *(x for chunk in chunks for x in chunk)))
         remedy = "a source must return all tokens of a group, of the problem's dtype"
         raise ShapeError.of("chunks", "have keys and values that fit the queries and the region", got, remedy)
+
+
+def gathered(q: Array, keys: KeyChunk, region: Region) -> tuple[Array, list[KeyChunk]]:
+    """Return the arguments of a kernel for a region, given arrays of all tokens. Several runs of queries are copied."""
+    queries = [q[..., run.start : run.stop, :] for run in region.queries]
+    chunks = [KeyChunk(*(x[..., run.start : run.stop, :] for x in keys)) for run in region.keys]
+    return queries[0] if len(queries) == 1 else concat_rows(namespace_of(q=q), queries), chunks
 
 
 class Attend(Protocol):

@@ -75,6 +75,11 @@ class Region:
         """The tokens from the first key to the last."""
         return range(min((x.start for x in self.keys), default=0), max((x.stop for x in self.keys), default=0))
 
+    def is_within(self, n_queries: int, n_keys: int) -> bool:
+        """Whether sequences of these lengths have all of its tokens."""
+        axes = (self.queries, n_queries), (self.keys, n_keys)
+        return all(0 <= run.start <= run.stop <= n for runs, n in axes for run in runs)
+
     @lazy_property
     def is_masked(self) -> bool:
         """Whether the mask hides anything outside the foreign rectangles."""
@@ -137,7 +142,7 @@ class Region:
 
     def tokens_of(self, rows: Integers) -> Integers:
         """Return the token number of each row."""
-        return rows + self._query_starts[self.runs_of(rows)]
+        return rows + self.query_shifts[:, 1][self.runs_of(rows)]
 
     def runs_of(self, rows: Integers) -> Integers:
         """Return the index of the run that each row belongs to."""
@@ -358,15 +363,15 @@ class Region:
         return owned
 
     @lazy_property
-    def _query_starts(self) -> Integers:
-        """Difference between token number and row number, for each run of queries."""
-        ends = [0, *self._query_ends[:-1]]
-        return np.array([run.start - before for run, before in zip(self.queries, ends, strict=True)])
+    def query_shifts(self) -> Integers:
+        """For each run of queries, the row after its last, and token number minus row number, `(runs, 2)`."""
+        runs = zip(self.queries, self._query_ends, strict=True)
+        return np.array([(end, run.stop - end) for run, end in runs], np.int64)
 
     @lazy_property
     def key_starts(self) -> tuple[Integers, Integers]:
         """First tokens and lengths of the runs of keys."""
-        return np.array([run.start for run in self.keys]), np.array(list(map(len, self.keys)))
+        return np.array([run.start for run in self.keys], np.int64), np.array(list(map(len, self.keys)))
 
     @lazy_property
     def _query_ends(self) -> list[int]:

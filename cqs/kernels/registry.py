@@ -10,6 +10,7 @@ from cqs.errors import OptionError
 from cqs.kernels import blockwise, cudnn, gemm, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
 from cqs.kernels.numba import kernel as numba
+from cqs.kernels.numba import merging as numba_merging
 from cqs.kernels.numba import narrowing as numba_narrowing
 from cqs.partial import Merge, merge_into
 from cqs.types import Array, Namespace
@@ -56,7 +57,9 @@ cudnn_attend = partial(cudnn.attend, other=gemm.attend)
 # In order of preference for kernel="auto". A new kernel for GPUs also needs entries in `Setting.is_for_gpu`,
 # `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`.
 _TABLE = (
-    Kernel("numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba.merge_into, numba_narrowing.round_into),
+    Kernel(
+        "numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba_merging.merge_into, numba_narrowing.round_into
+    ),
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
     Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal),  # float16 and bfloat16 only
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate, pairwise, starmap
 from typing import Any, Literal, NamedTuple
 
 from cqs.units import plural, shortened
@@ -122,6 +123,12 @@ class Bundle:
         """Numbers of rows and columns of the call."""
         return sum(len(strip.query) for strip in self.strips), sum(map(len, self.keys))
 
+    @property
+    def rows(self) -> list[range]:
+        """The rows of the call that each strip has."""
+        ends = accumulate([strip.query.stop - strip.query.start for strip in self.strips], initial=0)
+        return list(starmap(range, pairwise(ends)))
+
 
 @dataclass(frozen=True, slots=True)
 class HeadBlock:
@@ -211,6 +218,8 @@ class Task:
     @property
     def strips(self) -> tuple[Strip, ...]:
         """The strips, in increasing order of their queries."""
+        if len(self.bundles) == 1:
+            return self.bundles[0].strips
         return tuple(strip for bundle in self.bundles for strip in bundle.strips)
 
     @property

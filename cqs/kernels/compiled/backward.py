@@ -145,8 +145,8 @@ def _pack(block, queries, douts, lse, delta, batch, head, first_row, query_facto
     for n in range(-(-block.n_lanes // PANEL)):
         panel = _panel(block, n)
         lane, n_lanes = panel.lane, panel.n_lanes
-        copy_queries(queries, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.q_rows)
-        copy_queries(douts, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.dout_rows)
+        copy_queries(queries, 0, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.q_rows)
+        copy_queries(douts, 0, batch, head, first_row, n_rows, lane, n_lanes, _ONE, panel.dout_rows)
         _note_rows(panel, address_of(lse), address_of(delta), first_head, first_row, lse.shape[1] * ITEM)
         _arrange(panel, panel.q_rows, padded(panel.depth), query_factor, panel.queries)
         _arrange(panel, panel.dout_rows, padded(panel.value_depth), _ONE, panel.douts)

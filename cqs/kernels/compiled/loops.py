@@ -162,9 +162,9 @@ def _block(n_lanes, n_rows, depth, value_width, tokens, pieces, room):
 
 
 @register_jitable
-def _fill_panel(panel, queries, batch, head, first_row, factor, rows):
+def _fill_panel(panel, queries, shifts, batch, head, first_row, factor, rows):
     """Write the queries of a panel and reset its sums. Return whether some numbers are too small for AMX."""
-    lanes = batch, head, first_row, panel.n_rows, panel.lane, panel.n_lanes, factor
+    lanes = shifts, batch, head, first_row, panel.n_rows, panel.lane, panel.n_lanes, factor
     fill(panel.sums, panel.width * (PANEL if panel.pieces > 0 else panel.n_lanes), _ZERO)  # others reach no result
     fill(panel.sums + panel.width * ROW, PANEL, _ZERO)
     fill(panel.tops, PANEL, _NOTHING)
@@ -243,8 +243,8 @@ def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
 
 @inlined
 def _attend_item(
-    queries, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out, lse,
-    rest, begins, ends, pieces,
+    queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
+    lse, rest, begins, ends, pieces,
 ):  # fmt: skip
     """Compute attention for the query heads of an item. Return whether the result is valid, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
@@ -254,7 +254,7 @@ def _attend_item(
     n_panels = n_panels_of(block)
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
     for n in range(n_panels if begins else 0):
-        is_small |= _fill_panel(panel_of(block, n), queries, batch, head, first_row, query_factor, room.rows)
+        is_small |= _fill_panel(panel_of(block, n), queries, shifts, batch, head, first_row, query_factor, room.rows)
     rounding = round_small_to_zero()
     n_recent, n_keys, is_kept, key = 0, 0, not begins, 0  # keys since the last `fold`, and in total
     while p < end_run:
@@ -283,16 +283,16 @@ def _attend_item(
 
 @compiled(
     void(
-        int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1], int64[:, ::1],
-        int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1],
-        REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1], int64,
-        boolean[::1], int64,
+        int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1],
+        int64[:, ::1], int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
+        int64[::1], REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1],
+        int64, boolean[::1], int64,
     )
 )  # fmt: skip
 def attend(
-    queries, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts, change,
-    of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn, most_scores,
-    is_left, pieces,
+    queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts,
+    change, of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn,
+    most_scores, is_left, pieces,
 ):  # fmt: skip
     """Compute attention item by item. An item is one block of rows for heads that share a key head.
 
@@ -300,8 +300,10 @@ def attend(
     ----------
     queries : int64, `(batch, 6)`
         Location of the queries: address, strides in bytes between heads, rows and numbers, dtype, width.
+    shifts : int64, `(runs, 2)`
+        Where the rows of the call are among these queries, see `Region.query_shifts`; empty if they are the same.
     chunks : int64, `(batch, n, 2, 6)`
-        The same for keys and values.
+        Locations of the keys and values.
     query_factor, factor : REAL
         Factors of the queries, and then of the scores, such that weights are powers of 2. `factor` is positive.
     scale : float
@@ -345,6 +347,7 @@ def attend(
     room = _room(room_array, most_lanes, most_keys, queries[0, 5], out.shape[2])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
     flags, tokens_at = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts)), address_of(tokens)
+    shifts_at = address_of(shifts) if len(shifts) > 0 else 0
     if pieces > 0:
         begin()
     n_scores = 0
@@ -355,9 +358,9 @@ def attend(
         head = items[item, 0] * (out.shape[0] // queries.shape[0]) + items[item, 2]
         changing = change_of_head(Change(*change), of_heads, slopes, head)
         is_fit, n_keys = _attend_item(
-            queries, chunks, query_factor, factor, scale, items[item], (first_row, end_row, first_run, end_run), runs,
-            flags, changing, tokens_at + first_row * tokens.itemsize, room, most_keys, out, lse, rest, begins, ends,
-            item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
+            queries, shifts_at, chunks, query_factor, factor, scale, items[item],
+            (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
+            room, most_keys, out, lse, rest, begins, ends, item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys
         if not is_fit and item_pieces > 0 and begins and ends:

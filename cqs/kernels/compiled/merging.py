@@ -3,12 +3,12 @@
 from llvmlite import ir
 from numba import int64, types, void
 from numba.core import cgutils
-from numba.extending import intrinsic
+from numba.extending import intrinsic, register_jitable
 
 from .decorators import compiled, linked, of_vectors
 from .functions import exp, log1p
 from .number import ITEM, LIMITS, REAL, as_real
-from .reading import read, write
+from .reading import address_of, read, write
 from .vectors import LANES, VECTOR, VECTOR_BYTES, load, spread, store, where_less
 
 __all__ = ["merge_few_rows", "merge_rows"]
@@ -83,48 +83,59 @@ def _zeros(typing):
 
 
 _READ_ONLY = tuple(types.Array(REAL, ndim, "A", readonly=True) for ndim in (3, 2, 2))
-_SIGNATURE = void(REAL[:, :, :], REAL[:, :], REAL[:, :], *_READ_ONLY)
+_SIGNATURE = void(REAL[:, :, :], REAL[:, :], REAL[:, :], *_READ_ONLY, int64[:, ::1])
+
+
+@register_jitable
+def _at(array, head, row):
+    return address_of(array) + head * array.strides[0] + row * array.strides[1]
+
+
+@register_jitable
+def _merge_run(total, part, n_rows, width, row_bytes, room):
+    """Merge consecutive rows of a head. Both sides are the addresses of their output, log-sum-exps and errors."""
+    whole = width // LANES
+    for first in range(0, n_rows, LANES):
+        n, offset = min(LANES, n_rows - first), first * ITEM
+        _copy(total[1] + offset, room, n)
+        _copy(total[2] + offset, room + VECTOR_BYTES, n)
+        _copy(part[1] + offset, room + 2 * VECTOR_BYTES, n)
+        _copy(part[2] + offset, room + 3 * VECTOR_BYTES, n)
+        _merge_sums(room)
+        _copy(room, total[1] + offset, n)
+        _copy(room + VECTOR_BYTES, total[2] + offset, n)
+        for i in range(n):
+            row, weights = first + i, room + _WEIGHTS + i * ITEM
+            weight_total, weight_part = read(weights, _ZERO), read(weights + VECTOR_BYTES, _ZERO)
+            to, source = total[0] + row * row_bytes[0], part[0] + row * row_bytes[1]
+            _add_row(to, source, whole, weight_total, weight_part)
+            for e in range(whole * VECTOR_BYTES, width * ITEM, ITEM):
+                write(read(to + e, _ZERO) * weight_total + read(source + e, _ZERO) * weight_part, to + e)
 
 
 @linked(_SIGNATURE)
-def merge_rows(out, lse, rest, part_out, part_lse, part_rest):
-    """Merge a partial result into another of the same rows, in place, as `cqs.partial.merge_into` does.
+def merge_rows(out, lse, rest, part_out, part_lse, part_rest, runs):
+    """Merge runs of rows of a partial result into those of another, in place, as `cqs.partial.merge_into` does.
 
     Parameters
     ----------
-    out, part_out : REAL, `(H, T, E)`
+    out, part_out : REAL, `(H, T, E)` and `(H, t, E)`
         Outputs, with contiguous rows.
-    lse, rest, part_lse, part_rest : REAL, `(H, T)`
+    lse, rest, part_lse, part_rest : REAL, `(H, T)` and `(H, t)`
         Log-sum-exps and their rounding errors, contiguous for each head.
+    runs : int64, `(n, 3)`
+        First row in the total, first row in the part, and number of rows.
     """
-    n_heads, n_rows, width = out.shape
-    room, whole = _zeros(), width // LANES
-    for h in range(n_heads):
-        to_row, from_row = (
-            out.ctypes.data + h * out.strides[0], part_out.ctypes.data + h * part_out.strides[0],
-        )  # fmt: skip
-        sums, rests = lse.ctypes.data + h * lse.strides[0], rest.ctypes.data + h * rest.strides[0]
-        others = part_lse.ctypes.data + h * part_lse.strides[0]
-        other_rests = part_rest.ctypes.data + h * part_rest.strides[0]
-        for first in range(0, n_rows, LANES):
-            n, offset = min(LANES, n_rows - first), first * ITEM
-            _copy(sums + offset, room, n)
-            _copy(rests + offset, room + VECTOR_BYTES, n)
-            _copy(others + offset, room + 2 * VECTOR_BYTES, n)
-            _copy(other_rests + offset, room + 3 * VECTOR_BYTES, n)
-            _merge_sums(room)
-            _copy(room, sums + offset, n)
-            _copy(room + VECTOR_BYTES, rests + offset, n)
-            for i in range(n):
-                row, weights = first + i, room + _WEIGHTS + i * ITEM
-                weight_total, weight_part = read(weights, _ZERO), read(weights + VECTOR_BYTES, _ZERO)
-                to, source = to_row + row * out.strides[1], from_row + row * part_out.strides[1]
-                _add_row(to, source, whole, weight_total, weight_part)
-                for e in range(whole * LANES, width):
-                    out[h, row, e] = out[h, row, e] * weight_total + part_out[h, row, e] * weight_part
+    room, row_bytes = _zeros(), (out.strides[1], part_out.strides[1])
+    for h in range(len(out)):
+        for n in range(len(runs)):
+            to, of, n_rows = runs[n]
+            total = _at(out, h, to), _at(lse, h, to), _at(rest, h, to)
+            part = _at(part_out, h, of), _at(part_lse, h, of), _at(part_rest, h, of)
+            _merge_run(total, part, n_rows, out.shape[2], row_bytes, room)
 
 
 @compiled(_SIGNATURE, is_short=True)
-def merge_few_rows(out, lse, rest, part_out, part_lse, part_rest):
+def merge_few_rows(out, lse, rest, part_out, part_lse, part_rest, runs):
     """Do what `merge_rows` does without releasing the GIL, for merges that take microseconds."""
-    merge_rows(out, lse, rest, part_out, part_lse, part_rest)
+    merge_rows(out, lse, rest, part_out, part_lse, part_rest, runs)

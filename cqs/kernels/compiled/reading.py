@@ -216,8 +216,18 @@ def readable(rows, room, room_width, access):
     return room, room_row, OWN_KIND
 
 
-@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64))
-def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows):
+@register_jitable
+def _shifted(row, shifts):
+    """Return where a row of a call is in its array. `shifts` is the address of `Region.query_shifts`, or 0."""
+    if shifts == 0:
+        return row
+    while row >= read(shifts, np.int64(0)):
+        shifts += 2 * TOKEN_BYTES
+    return row + read(shifts + TOKEN_BYTES, np.int64(0))
+
+
+@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, int64, REAL, int64))
+def copy_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, factor, rows):
     """Copy the queries of some lanes to consecutive rows, times a factor. Lanes are numbered head by head, row by row.
 
     Rows are padded to whole vectors with zeros.
@@ -228,7 +238,7 @@ def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
     is_plain = kind == OWN_KIND and item_bytes == ITEM and width % LANES == 0
     r, i = divmod(lane, n_rows)
     for j in range(n_lanes):
-        row, target = address + (head + r) * head_bytes + (first + i) * row_bytes, rows + j * stride
+        row, target = address + (head + r) * head_bytes + _shifted(first + i, shifts) * row_bytes, rows + j * stride
         if is_plain:  # for such short rows, a call of `copy_row` takes longer than the copy
             for offset in range(0, stride, VECTOR_BYTES):
                 store(load(row + offset) * spread(factor), target + offset)
@@ -237,10 +247,10 @@ def copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, row
         r, i = (r, i + 1) if i + 1 < n_rows else (r + 1, 0)
 
 
-@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, REAL, int64, int64))
-def pack_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows, panel):
+@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, int64, REAL, int64, int64))
+def pack_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, factor, rows, panel):
     """Write the queries of some lanes side by side to a panel. `rows` is a buffer for `copy_queries`."""
-    copy_queries(queries, batch, head, first, n_rows, lane, n_lanes, factor, rows)
+    copy_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, factor, rows)
     width = queries[batch, 5]
     stride = padded(width) * ITEM
     for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):

@@ -16,18 +16,17 @@ from typing import Self
 
 import numpy as np
 
-from cqs import partial
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
-from cqs.kernels.contract import KeyChunk, Request, check_chunks
+from cqs.kernels.contract import KeyChunk, Request, check_chunks, gathered
 from cqs.kernels.numba.cut import CallCut, cut_of, last_cut_of, worth_remembering
 from cqs.kernels.numba.heads import Index
 from cqs.kernels.numba.modules import compiled, missing
 from cqs.kernels.numba.rounds import Alone, Round, Rounds, rounds_of
 from cqs.kernels.numba.scores import REALS, Changes, is_compiled
-from cqs.kernels.numba.tables import KINDS, places, places_of_keys
+from cqs.kernels.numba.tables import KINDS, places, places_of_keys, places_of_runs
 from cqs.kernels.numpy_threads import Unit
 from cqs.kernels.region import Region
 from cqs.partial import Partial
@@ -35,16 +34,14 @@ from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.scratch import careful_bytes
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
-from cqs.types import Booleans, Floats, Integers, Namespace
+from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["attend", "attend_entries", "can_scale", "factors", "merge_into", "missing", "refusal"]
+__all__ = ["attend", "attend_entries", "attend_in_place", "can_scale", "factors", "missing", "refusal"]
 
 _MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
 _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller ones could make them underflow
 _MOST_FACTOR = 2.0**40  # limit of the factor for scores; beyond it, products that lack digits might matter
-_NAMES = {np.dtype(real): name for name, real in REALS.items()}
-_NO_STARTS = np.empty(0, np.int64)
-_FEW = 1 << 16  # numbers; merging them takes about 20 microseconds
+_NO_STARTS, _NO_SHIFTS = np.empty(0, np.int64), np.empty((0, 2), np.int64)
 _FEW_PAIRS = 1 << 16  # of a block that the NumPy kernel spends more time on in Python than in NumPy
 _PIECES = {"float32": 3, "float16": 2, "bfloat16": 1}  # 16-bit pieces that AMX needs for a number
 
@@ -100,48 +97,30 @@ def attend_entries(
     return call.computed(threads) if call.cut.can_share else None
 
 
+def attend_in_place(
+    q: Floats, keys: KeyChunk, *, scale: float, region: Region, threads: int, block_bytes: int
+) -> Partial | None:
+    """Compute what `attend` computes for the `gathered` tokens of a region, but read them from where they are.
+
+    Returns None if the compiled loops do not support the call.
+    """
+    if not region.is_within(q.shape[-2], keys.k.shape[-2]) or not is_compiled(region):
+        return None
+    if not _can_read(q, [keys], scale, None):
+        return None
+    return _Call.of(q, [keys], scale, region, block_bytes, is_in_place=True).computed(threads)
+
+
 def _is_computed(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None) -> bool:
     """Whether the compiled loops support a call."""
-    if not is_compiled(region):
-        return False
+    return is_compiled(region) and _can_read(q, chunks, scale, region)
+
+
+def _can_read(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None) -> bool:
+    """Whether the compiled loops support these arrays and this scale."""
     dtype = DTYPES[dtype_name(q)].accumulator
     check_chunks(q, chunks, region)  # the loops read by address
     return q.shape[-1] > 0 and can_scale(scale, dtype) and compiled("loops", dtype) is not None
-
-
-def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial]) -> None:
-    """Merge each part into the total beside it, in place.
-
-    The same as `cqs.partial.merge_into`, up to rounding.
-    """
-    dtype = _dtype_of_all(*totals, *parts)
-    merging = None if dtype is None else compiled("merging", dtype)
-    if merging is None:
-        partial.merge_into(xp, totals, parts)
-        return
-    for total, part in zip(totals, parts, strict=True):
-        arrays = total.out, total.lse, total.rest, part.out, part.lse, part.rest
-        merge = merging.merge_few_rows if part.out.size <= _FEW else merging.merge_rows
-        if total.out.ndim == 3:
-            merge(*arrays)
-            continue
-        for batch in np.ndindex(*total.out.shape[:-3]):
-            merge(*(array[batch] for array in arrays))
-
-
-def _dtype_of_all(*partials: Partial) -> str | None:
-    """Return the dtype of partial results that compiled code can merge, else None.
-
-    Their arrays must be aligned NumPy arrays of one dtype with at least 2 axes, the last of them contiguous.
-    """
-    dtype = partials[0].out.dtype if partials else None
-    for result in partials:
-        for x in (result.out, result.lse, result.rest):
-            if not isinstance(x, np.ndarray) or x.dtype != dtype or x.ndim < 2:
-                return None
-            if x.strides[-1] != x.itemsize or not x.flags.aligned:
-                return None
-    return None if dtype is None else _NAMES.get(dtype)
 
 
 @cache
@@ -178,13 +157,17 @@ def can_scale(scale: float, dtype: str = "float32") -> bool:
 
 @dataclass(frozen=True, eq=False)
 class _Call:
-    """The arguments of one `attend`, how the call is cut, and where its result goes."""
+    """The arguments of one `attend`, how the call is cut, and where its result goes.
+
+    If it `is_in_place`, `q` and the only chunk have all tokens, of which the region says which take part.
+    """
 
     q: Floats
     chunks: Sequence[KeyChunk]
     scale: float
     cut: CallCut
     result: Partial
+    is_in_place: bool
 
     @classmethod
     def of(
@@ -195,24 +178,32 @@ class _Call:
         region: Region | None,
         block_bytes: int,
         entries: tuple[Index, ...] = (),
+        is_in_place: bool = False,
     ) -> Self:
         """Allocate the result."""
-        kv_shape, sizes = chunks[0].v.shape, tuple([chunk.k.shape[-2] for chunk in chunks])
+        kv_shape, sizes, name = chunks[0].v.shape, tuple([chunk.k.shape[-2] for chunk in chunks]), dtype_name(q)
         region = region or Region.whole(q.shape[-2], sum(sizes))
-        make_cut = last_cut_of if worth_remembering(region, q.shape[-2]) else cut_of
-        dtype = DTYPES[dtype_name(q)].accumulator
-        itemsize, pieces = DTYPES[dtype].itemsize, _pieces(dtype_name(q))
-        cut = make_cut(region, q.shape, kv_shape, sizes, itemsize, block_bytes, pieces, _MOST_WORK, entries)
-        out = np.empty((*q.shape[:-1], kv_shape[-1]), dtype)
-        lse, rest = np.empty((2, *q.shape[:-1]), dtype)
-        return cls(q, chunks, scale, cut, Partial(out, lse, rest))
+        *heads, n_rows, width = q.shape
+        if is_in_place:
+            n_rows, sizes = sum(map(len, region.queries)), tuple(map(len, region.keys))
+        make_cut = last_cut_of if worth_remembering(region, n_rows) else cut_of
+        dtype, q_shape = DTYPES[name].accumulator, (*heads, n_rows, width)
+        itemsize = DTYPES[dtype].itemsize
+        cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, _pieces(name), _MOST_WORK, entries)
+        out, sums = np.empty((*heads, n_rows, kv_shape[-1]), dtype), np.empty((2, *heads, n_rows), dtype)
+        return cls(q, chunks, scale, cut, Partial(out, sums[0], sums[1]), is_in_place)
+
+    @lazy_property
+    def _gathered(self) -> tuple[Floats, Sequence[KeyChunk]]:
+        """The queries and keys of the region alone."""
+        region = self.cut.variation.region
+        return gathered(self.q, self.chunks[0], region) if self.is_in_place else (self.q, self.chunks)
 
     def plain(self, entry: int = 0, head: int = 0) -> numpy_threads.Call:
         """Return the same call for the NumPy kernel, in smaller blocks, with mask and scores of one entry and head."""
         cut, region = self.cut, self.cut.variation.at(entry, head)
-        return numpy_threads.Call(
-            self.q, self.chunks, cut.sizes, self.scale, region, self.result, careful_bytes(cut.block_bytes)
-        )
+        block_bytes = careful_bytes(cut.block_bytes)
+        return numpy_threads.Call(*self._gathered, cut.sizes, self.scale, region, self.result, block_bytes)
 
     @lazy_property
     def _last_plain(self) -> dict[int, tuple[tuple[int, int], numpy_threads.Call]]:
@@ -237,7 +228,7 @@ class _Call:
         cut, n_threads = self.cut, self.cut.shape.worth(threads)
         if cut.shape.n_keys == 0:
             return Partial.empty(np, self.result.out.shape, self.result.out.dtype)
-        if self.q.size > 0:
+        if self.result.lse.size > 0:
             with compute_threads(uses_blas=False) as pool:  # limiting it takes a tenth of a short call
                 n_threads = min(n_threads, len(cut.heads) * len(cut.blocks))
                 rounds = Rounds(cut.rounds(n_threads))
@@ -264,10 +255,13 @@ class _Call:
         return self.cut.variation.changes(REALS[self.dtype](abs(self.scale / float(of_queries))))
 
     @lazy_property
-    def arrays(self) -> tuple[Integers, Integers]:
-        """Addresses and strides of the queries, and of the keys and values."""
-        kind = KINDS[dtype_name(self.q)]
-        return places([self.q], kind)[:, 0], places_of_keys(self.chunks, kind)
+    def arrays(self) -> tuple[Integers, Integers, Integers]:
+        """Addresses and strides of the queries, the shifts of their rows, and the same of the keys and values."""
+        kind, region = KINDS[dtype_name(self.q)], self.cut.variation.region
+        queries, keys = places([self.q], kind)[:, 0], places_of_keys(self.chunks, kind)
+        if self.is_in_place:
+            return queries, region.query_shifts, places_of_runs(keys, region.key_starts[0])
+        return queries, _NO_SHIFTS, keys
 
     @lazy_property
     def starts(self) -> Integers:
@@ -299,6 +293,8 @@ class _Call:
             advance(rounds.newly_taken() * self.result.lse.size / (len(self.cut.heads) * len(self.cut.blocks)))
         if np.count_nonzero(is_left):  # faster than `any`
             work.clear()
+            with self._one_at_a_time:  # so that the queries are copied once
+                _ = self._gathered
             for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
                 rows = range(*table.blocks[block, :2].tolist())
                 is_small = len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS
@@ -332,7 +328,7 @@ class _Call:
         """
         batch = tuple(map(int, np.unravel_index(entry, self.q.shape[:-3]))) if self.q.ndim > 3 else ()
         out = self.result.out[(*batch, slice(head, head + n_heads), slice(rows.start, rows.stop))]
-        if not out.any() and not any(chunk.v[(*batch, kv_head)].any() for chunk in self.chunks):
+        if not out.any() and not any(chunk.v[(*batch, kv_head)].any() for chunk in self._gathered[1]):
             return  # means of zeros are exactly zero
         first = head - kv_head * self.cut.shape.shared
         for r in range(n_heads):

@@ -28,6 +28,7 @@ __all__ = [
     "heads_together",
     "places",
     "places_of_keys",
+    "places_of_runs",
 ]
 
 FLOAT32, FLOAT16, BFLOAT16, FLOAT64 = 0, 1, 2, 3
@@ -58,6 +59,13 @@ def places_of_keys(chunks: Sequence[KeyChunk], kind: int) -> Integers:
     """Return `places` of keys and values, or of arrays of the same shapes, as `(batch, chunks, 2, 6)`."""
     numbers = places([array for chunk in chunks for array in chunk], kind)
     return numbers.reshape(-1, len(chunks), 2, numbers.shape[-1])
+
+
+def places_of_runs(whole: Integers, starts: Integers) -> Integers:
+    """Return the `places_of_keys` of the parts of a single chunk that begin at these keys."""
+    numbers = whole.repeat(len(starts), axis=1)
+    numbers[..., 0] += whole[..., 2] * starts[:, None]
+    return numbers
 
 
 def _place(array: npt.NDArray[Any]) -> int:
