@@ -48,6 +48,18 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     return min((yield), max((total_memory() or 16 << 30) // (3 << 30), 2))
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_assertrepr_compare(op: str, left: object, right: object) -> None:
+    """Fail at once if the bytes of large arrays differ. In CI or with `-v`, pytest would take minutes for a diff."""
+    __tracebackhide__ = True
+    if op == "==" and max(_n_bytes(left), _n_bytes(right)) > 1000:
+        raise AssertionError(f"{_n_bytes(left)} bytes differ from {_n_bytes(right)} others")
+
+
+def _n_bytes(x: object) -> int:
+    return len(x) if isinstance(x, bytes) else sum(map(_n_bytes, x)) if isinstance(x, list | tuple) else 0
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Do not look for garbage among the millions of objects that imports make."""
