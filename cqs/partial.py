@@ -97,12 +97,19 @@ class RowRuns(Sequence[Partial]):
     ----------
     whole : Partial
         Result that has all the rows.
-    runs : sequence of range
-        Rows of each item.
+    runs : tuple of range
+        Consecutive rows of each item. Compiled code merges them by address, so a `ShapeError` refuses any others.
     """
 
     whole: Partial
-    runs: Sequence[range]
+    runs: tuple[range, ...]
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "runs", tuple(self.runs))
+        n_rows = self.whole.out.shape[-2]
+        for run in self.runs:
+            if run.step != 1 or not 0 <= run.start <= run.stop <= n_rows:
+                raise ShapeError.of("runs", f"be consecutive rows of the {n_rows} of `whole`", run, "give those it has")
 
     def __reduce__(self) -> tuple[Any, ...]:  # views would be pickled as copies
         return type(self), (self.whole, self.runs)

@@ -52,7 +52,8 @@ class OutputSums:
                 copy_into(self._rows(heads, strip.query.tokens), partials[n])
         if later:
             total = self._total if heads is None else self._total.at(*heads.of_queries, slice(None))
-            self._merge(self._xp, RowRuns(total, [strips[n].query.tokens for n in later]), _some(partials, later))
+            rows = tuple(strips[n].query.tokens for n in later)
+            self._merge(self._xp, RowRuns(total, rows), _some(partials, later))
         return 0
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
@@ -67,7 +68,7 @@ class OutputSums:
 
 def _some(partials: Sequence[Partial], chosen: list[int]) -> Sequence[Partial]:
     if isinstance(partials, RowRuns):
-        return RowRuns(partials.whole, [partials.runs[n] for n in chosen])
+        return RowRuns(partials.whole, tuple(partials.runs[n] for n in chosen))
     return [partials[n] for n in chosen]
 
 

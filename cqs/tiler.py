@@ -256,8 +256,10 @@ class Tiler:
             raise TileError(f"{fault}; give `Worker` the `scores` that the plan was made for")
         strips, leading, partials = task.strips, self._leading(task.heads), result.partials
         if isinstance(partials, RowRuns) and len(task.bundles) == 1 and partials.runs == task.bundles[0].rows:
-            self._check_partial(strips[0], partials.whole, (*leading, partials.runs[-1].stop))
-            return
+            rows = *leading, partials.runs[-1].stop
+            if partials.whole.out.shape == (*rows, self._plan.problem.value_width):  # else name the strip that is wrong
+                self._check_partial(strips[0], partials.whole, rows)
+                return
         for strip, partial in zip(strips, partials, strict=False):
             self._check_partial(strip, partial, (*leading, len(strip.query)))
         if len(result.partials) < len(strips):

@@ -50,7 +50,10 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_assertrepr_compare(op: str, left: object, right: object) -> None:
-    """Fail at once if the bytes of large arrays differ. In CI or with `-v`, pytest would take minutes for a diff."""
+    """Fail at once if the bytes of large arrays differ. In CI or with `-v`, pytest would take minutes for a diff.
+
+    Returning an explanation is not enough: pytest would still compute its own.
+    """
     __tracebackhide__ = True
     if op == "==" and max(_n_bytes(left), _n_bytes(right)) > 1000:
         raise AssertionError(f"{_n_bytes(left)} bytes differ from {_n_bytes(right)} others")

@@ -81,6 +81,24 @@ def test_the_rows_of_a_result_are_pickled_once() -> None:
 def test_the_tiler_refuses_runs_that_are_not_the_strips(fault: str) -> None:
     result = WORKER.run(PLAN.task(0))
     whole, runs = result.partials.whole, result.partials.runs
-    partials = RowRuns(whole.at(..., slice(-1)), runs) if fault == "a row is missing" else RowRuns(whole, runs[:-1])
+    partials = RowRuns(whole, (*runs[:-1], runs[-1][:-1]) if fault == "a row is missing" else runs[:-1])
     with pytest.raises(TileError, match=r"tile \(\d+, \d+\)"):
         cqs.Tiler(PLAN, np.empty_like(Q)).add(replace(result, partials=partials))
+
+
+@pytest.mark.parametrize("run", [range(30, 60), range(-10, 0), range(20, 40, 2)])
+def test_runs_cannot_make_compiled_code_leave_a_result(run: range) -> None:
+    whole = WORKER.run(PLAN.task(0)).partials.whole
+    with pytest.raises(ShapeError, match="consecutive rows of the 40"):
+        RowRuns(whole, (run,))
+
+
+def test_results_that_arrive_at_odd_addresses_give_the_same_bits() -> None:
+    tiler = cqs.Tiler(PLAN, np.empty_like(Q))
+    for task in PLAN.tasks():
+        buffers: list[pickle.PickleBuffer] = []
+        message = pickle.dumps(WORKER.run(task), protocol=5, buffer_callback=buffers.append)
+        result = pickle.loads(message, buffers=[memoryview(bytes(1) + x.raw())[1:] for x in buffers])
+        assert not result.partials[0].out.flags.aligned
+        tiler.add(result)
+    np.testing.assert_array_equal(tiler.result().out, cqs.attention(Q, K, V, workers=13))

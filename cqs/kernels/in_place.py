@@ -1,7 +1,7 @@
 """Attention of a region whose tokens are read from arrays of the whole sequence.
 
 A task of a quorum set has about sqrt(W) runs of queries and as many of keys. If they are short, making a view of each
-and copying the queries side by side takes a fifth of the task's time. The compiled kernel needs neither.
+and copying the queries side by side takes much of a task's time in Python. The compiled kernel needs neither.
 """
 
 from cqs.kernels.contract import Attend, KeyChunk, gathered
@@ -33,7 +33,7 @@ def attend_in_place(
     """
     if attend is numba.attend and region.is_shared:
         of_head = region.at(head_in_problem(heads, (0,) * (q.ndim - 3)))
-        partial = numba.attend_in_place(q, keys, scale=scale, region=of_head, threads=threads, block_bytes=block_bytes)
+        partial = numba.try_in_place(q, keys, scale=scale, region=of_head, threads=threads, block_bytes=block_bytes)
         if partial is not None:
             return partial
     return attend_per_head(

@@ -124,10 +124,10 @@ class Bundle:
         return sum(len(strip.query) for strip in self.strips), sum(map(len, self.keys))
 
     @property
-    def rows(self) -> list[range]:
+    def rows(self) -> tuple[range, ...]:
         """The rows of the call that each strip has."""
         ends = accumulate([strip.query.stop - strip.query.start for strip in self.strips], initial=0)
-        return list(starmap(range, pairwise(ends)))
+        return tuple(starmap(range, pairwise(ends)))
 
 
 @dataclass(frozen=True, slots=True)

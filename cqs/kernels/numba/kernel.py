@@ -36,7 +36,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["attend", "attend_entries", "attend_in_place", "can_scale", "factors", "missing", "refusal"]
+__all__ = ["attend", "attend_entries", "can_scale", "factors", "missing", "refusal", "try_in_place"]
 
 _MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
 _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller ones could make them underflow
@@ -97,7 +97,7 @@ def attend_entries(
     return call.computed(threads) if call.cut.can_share else None
 
 
-def attend_in_place(
+def try_in_place(
     q: Floats, keys: KeyChunk, *, scale: float, region: Region, threads: int, block_bytes: int
 ) -> Partial | None:
     """Compute what `attend` computes for the `gathered` tokens of a region, but read them from where they are.
@@ -293,7 +293,7 @@ class _Call:
             advance(rounds.newly_taken() * self.result.lse.size / (len(self.cut.heads) * len(self.cut.blocks)))
         if np.count_nonzero(is_left):  # faster than `any`
             work.clear()
-            with self._one_at_a_time:  # so that the queries are copied once
+            with self._one_at_a_time if self.is_in_place else nullcontext():  # so that the queries are copied once
                 _ = self._gathered
             for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
                 rows = range(*table.blocks[block, :2].tolist())

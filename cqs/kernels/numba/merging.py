@@ -23,9 +23,9 @@ def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial
     """
     if isinstance(totals, RowRuns) and isinstance(parts, RowRuns):
         pairs = zip(totals.runs, parts.runs, strict=True)
-        jobs = [(totals.whole, parts.whole, [(to.start, of.start, len(of)) for to, of in pairs])]
+        jobs = [(totals.whole, _aligned(parts.whole), [(to.start, of.start, len(of)) for to, of in pairs])]
     else:
-        jobs = [(total, part, [(0, 0, part.out.shape[-2])]) for total, part in zip(totals, parts, strict=True)]
+        jobs = [(to, _aligned(of), [(0, 0, of.out.shape[-2])]) for to, of in zip(totals, parts, strict=True)]
     dtype = _dtype_of_all([result for total, part, _ in jobs for result in (total, part)])
     merging = None if dtype is None else compiled("merging", dtype)
     if merging is None:
@@ -34,6 +34,14 @@ def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial
     for total, part, runs in jobs:
         merge = merging.merge_few_rows if part.out.size <= _FEW else merging.merge_rows
         _merge_entries(merge, total, part, np.array(runs, np.int64).reshape(-1, 3))
+
+
+def _aligned(part: Partial) -> Partial:
+    """Copy a result that has arrived at an odd address. Array code could merge it, but would give other bits."""
+    arrays = part.out, part.lse, part.rest
+    if all(x.flags.aligned for x in arrays if isinstance(x, np.ndarray)):
+        return part
+    return Partial(*(np.require(x, requirements="A") for x in arrays))
 
 
 def _merge_entries(merge: Callable[..., None], total: Partial, part: Partial, runs: Integers) -> None:
