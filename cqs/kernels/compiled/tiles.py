@@ -84,15 +84,14 @@ def raise_tops(scores, n_keys, factor, top, total, target):
     """Raise the maxima of a vector of lanes where the scores of a tile exceed them by much.
 
     The totals of the weights are rescaled. The multiplier, scaled by 2^LIFT like weights, is written to `target`.
-    Return whether sums must be rescaled, too. Those of a lane without a score so far need not: they are 0, or NaN.
+    Return whether any maximum was raised.
     """
     one, grew = spread(_LIFTED), False
     before, growth = load(top), one
     largest = _largest(scores, n_keys, before)
     largest = where_less((largest - before) * spread(factor), spread(_ENOUGH), before, largest)
     if any_less(before, largest):
-        grew = any_less(where_less(before, spread(_LOWEST), largest, before), largest)
-        growth = where_less(before, largest, weight_of(before - largest, factor), one)
+        grew, growth = True, where_less(before, largest, weight_of(before - largest, factor), one)
         store(load(total) * spread(_LOWER) * growth, total)
         store(largest, top)
     store(growth, target)
