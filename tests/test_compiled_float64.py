@@ -73,7 +73,7 @@ def test_functions_are_right_to_one_or_two_units_in_the_last_place(
 def test_both_types_are_compiled_from_the_same_files() -> None:
     modules: list[Any] = [compiled("loops", dtype) for dtype in ("float32", "float64")]
     assert len({module.__file__ for module in modules}) == 1
-    assert [str(module.attend.signatures[0][2]) for module in modules] == ["float32", "float64"]
+    assert [str(module.attend.signatures[0][3]) for module in modules] == ["float32", "float64"]
 
 
 def test_float32_is_not_mixed_with_float64() -> None:
