@@ -2,4 +2,5 @@
 
 `cut` divides a call into blocks of rows. `seen` finds the keys that each block sees, by `whole`, `spans`, `steps` or
 `pairs`, depending on the mask. `tables` holds the answers as integers, and `rounds` shares the work between threads.
+`merging` merges results, and `narrowing` rounds them to 16 bits.
 """

@@ -256,7 +256,7 @@ class _Call:
 
     @lazy_property
     def arrays(self) -> tuple[Integers, Integers, Integers]:
-        """Addresses and strides of the queries, the shifts of their rows, and the same of the keys and values."""
+        """The `places` of the queries, the shifts of their rows, and the `places` of the keys and values."""
         kind, region = KINDS[dtype_name(self.q)], self.cut.variation.region
         queries, keys = places([self.q], kind)[:, 0], places_of_keys(self.chunks, kind)
         if self.is_in_place:

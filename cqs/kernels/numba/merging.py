@@ -13,7 +13,7 @@ from cqs.types import Integers, Namespace
 __all__ = ["merge_into"]
 
 _NAMES = {np.dtype(real): name for name, real in REALS.items()}
-_FEW = 1 << 18  # numbers; merging them takes about as long as waking a thread
+_FEW = 1 << 18  # numbers; merging them takes about 0.1 ms, for which the GIL is kept
 
 
 def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial]) -> None:
