@@ -152,9 +152,9 @@ def test_every_task_is_run_once(engine: Any) -> None:
 def test_a_large_task_is_shared_out_over_the_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shared, share = [], Threads.share
 
-    def spy(self: Threads, items: Any, work: Any, n_threads: int) -> None:
+    def spy(self: Threads, items: Any, work: Any, n_threads: int, most: int = 0) -> None:
         shared.append(min(n_threads, len(items)))
-        share(self, items, work, n_threads)
+        share(self, items, work, n_threads, most)
 
     monkeypatch.setattr(Threads, "share", spy)
     output(name, LocalEngine(2))

@@ -185,9 +185,9 @@ def test_gradients_have_as_many_parts_as_planned(
 ) -> None:
     q, k, counts, share = ones(H, 1100), ones(G, 1100), list[int](), Threads.share
 
-    def counting(self: Threads, items: Sequence[Any], work: Any, n_threads: int) -> None:
+    def counting(self: Threads, items: Sequence[Any], work: Any, n_threads: int, most: int = 0) -> None:
         counts.append(min(len(items), n_threads))
-        share(self, items, work, n_threads)
+        share(self, items, work, n_threads, most)
 
     planned = backward_plan(H, G, 1100, threads=16, workers=1, **options).setting.call_parts
     monkeypatch.setattr(Threads, "share", counting)

@@ -15,7 +15,7 @@ import pytest
 import zarr
 
 import cqs
-from cqs.backend.threads import delayed_interrupts
+from cqs.backend.interrupts import delayed_interrupts
 from cqs.errors import OptionError, OutputError, SourceError
 from cqs.sources import ZarrFileOutput
 from cqs.sources.zarrs import layout_of

@@ -1,12 +1,12 @@
 """Thread pools that process a list of independent items, and the buffers that they work in."""
 
 import os
-import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
 from itertools import accumulate
 from math import prod
 from typing import Any, Generic, TypeVar
@@ -16,6 +16,8 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
+from cqs.backend.interrupts import delayed_interrupts
+from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
 from cqs.machine import WAIT, has_threads
 from cqs.schedule.scratch import LINE_BYTES
@@ -25,8 +27,9 @@ __all__ = [
     "Threads",
     "Workspace",
     "advance",
+    "borrowing_from",
     "compute_threads",
-    "delayed_interrupts",
+    "most_borrowed",
     "own_threads",
     "raise_if_stopped",
     "stopped_by",
@@ -40,8 +43,10 @@ class Stopped(BaseException):
     """The exception that ends work which was cancelled. It should not be caught."""
 
 
-# of each thread: the event that cancels its work, the queue that it takes items from, and who is told of its progress
+# of each thread: the event that cancels its work, the queue that it takes items from, who is told of its progress, and
+# who may lend it threads
 _state = threading.local()
+_NO_STATE = dict.fromkeys(["stop", "queue", "watch", "lender"])
 
 
 @contextmanager
@@ -78,6 +83,17 @@ def advance(n_rows: float) -> None:
     watch = getattr(_state, "watch", None)
     if watch is not None:
         watch(n_rows)
+
+
+def borrowing_from(lender: Lender | None) -> AbstractContextManager[None]:
+    """Let work that this thread shares out inside the context borrow threads; see `Threads.share`."""
+    return _with_state("lender", lender)
+
+
+def most_borrowed() -> int:
+    """Return the most threads that work which this thread shares out may borrow."""
+    lender: Lender | None = getattr(_state, "lender", None)
+    return 0 if lender is None else lender.most
 
 
 class Workspace:
@@ -127,24 +143,32 @@ class Threads:
         self.n_users = 0
         self.has_failed = False
 
-    def share(self, items: Sequence[Item], work: Callable[[Item, Workspace], None], n_threads: int) -> None:
+    def share(
+        self, items: Sequence[Item], work: Callable[[Item, Workspace], None], n_threads: int, most: int = 0
+    ) -> None:
         """Call `work` on every item, on up to `n_threads` threads at once, each with its own workspace.
 
         After an exception no further items are started, and it is raised when all threads have stopped. The calling
         thread takes part, and does everything if no pool thread is free. It waits only for threads that have started,
         so nested calls cannot deadlock. They see its context variables and `Modes`, which a caller's function may use.
+
+        Inside `borrowing_from`, idle threads may join at any time, up to `most` threads in all.
         """
-        queue = _Queue(items)
-        n_helpers = min(n_threads, len(items)) - 1 if has_threads() else 0
+        queue, lender = _Queue(items), getattr(_state, "lender", None)
+        n_helpers = min(max(n_threads, most if lender else 0), len(items)) - 1 if has_threads() else 0
         helpers: list[_Helper] = []
         try:
             if n_helpers > 0:
                 modes = Modes.of_this_thread()
                 with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
-                    for _ in range(n_helpers):
+                    for n in range(1, n_helpers + 1):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
                         helpers.append(_Helper(lambda: self._help(queue, work, modes)))
-                        self._pool(n_threads).submit(copy_context().run, helpers[-1].run)
+                        run = partial(copy_context().run, helpers[-1].run)
+                        if lender is None or n < n_threads:
+                            self._pool(n_threads).submit(run)
+                        else:
+                            lender.request(helpers[-1], run)
             self._loop(queue, work)
             for helper in _started(helpers):
                 if helper.error is not None:
@@ -154,6 +178,13 @@ class Threads:
             for _ in _started(helpers):  # the caller may now change the arrays that they write to
                 pass
             raise
+        finally:
+            if lender is not None:
+                lender.withdraw(helpers)
+
+    def lender(self, most: int) -> Lender:
+        """Return a lender whose threads are of this pool. They must be `reserve`d."""
+        return Lender(lambda work: self._pool(1).submit(work), most)
 
     def reserve(self, n_threads: int) -> None:
         """Allow for so many threads in all, if several calls of `share` run at the same time."""
@@ -186,7 +217,7 @@ class Threads:
             space = self._spare.pop()
         except IndexError:
             space = Workspace()
-        previous = getattr(_state, "queue", None), getattr(_state, "watch", None), getattr(_state, "stop", None)
+        previous = dict(vars(_state))
         _state.queue, _state.watch = queue, queue.watch
         try:
             for item in queue:
@@ -195,39 +226,8 @@ class Threads:
             queue.close()
             raise
         finally:
-            _state.queue, _state.watch, _state.stop = previous  # Ctrl-C can keep `stopped_by` from resetting the last
+            vars(_state).update(_NO_STATE, **previous)  # Ctrl-C can keep `_with_state` from resetting its part
             self._spare.append(space)
-
-
-@contextmanager
-def delayed_interrupts() -> Iterator[None]:
-    """Let Ctrl-C take effect after the block, and a second one at once.
-
-    In the middle of starting a thread, for example, it can leave that thread locked.
-    """
-    received: list[tuple[int, Any]] = []
-    handler: Any = signal.getsignal(signal.SIGINT)
-
-    def receive(number: int, frame: Any) -> None:
-        received.append((number, frame))
-        if len(received) > 1:
-            received.clear()
-            handler(number, frame)
-
-    try:
-        if callable(handler):
-            signal.signal(signal.SIGINT, receive)
-    except ValueError:  # in other threads than the main one, which Ctrl-C does not reach
-        handler = None
-    if not callable(handler):
-        yield
-        return
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, handler)
-        if received:
-            handler(*received[0])
 
 
 class _Helper:

@@ -14,7 +14,7 @@ from math import prod
 import numpy as np
 
 from cqs.backend.arrays import plain_arithmetic
-from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backward.heads import differentiate_heads, rows_of_head
 from cqs.backward.items import BLOCKS, Part, items_of, place_of
 from cqs.backward.kernel import QueryRows, differentiate
@@ -106,10 +106,10 @@ class Call:
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
-        n_threads = self.shape.worth(threads)
+        most = self.shape.worth(threads + most_borrowed())
         self.prepare()
         with compute_threads() as pool:
-            pool.share(self.shares(n_threads), self.run, n_threads)
+            pool.share(self.shares(most), self.run, min(threads, most), most)
         for share in self.targets[1:]:
             for target, part in zip(self.gradients, share, strict=True):
                 for sums, added in zip(target, part, strict=True):

@@ -12,12 +12,14 @@ from contextlib import ExitStack
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from time import perf_counter, time
 from typing import Any, NamedTuple, Protocol, TypedDict, cast
 
 from cqs.backend.arrays import is_on_gpu, limit_torch, usual_threads
+from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
-from cqs.backend.threads import compute_threads, own_threads, stopped_by
+from cqs.backend.threads import borrowing_from, compute_threads, own_threads, stopped_by
 from cqs.checks import whole_number
 from cqs.engines.executors import explained_pickling, has_method, n_workers_of, result_of
 from cqs.engines.turns import Accept, Turns
@@ -33,6 +35,7 @@ from cqs.worker import TaskResult, Worker
 __all__ = ["Accept", "Engine", "ExecutorEngine", "LocalEngine", "as_engine", "concurrency"]
 
 _IMPORTED_BY = os.getpid()
+_HELPING_TEAMS = 3  # most teams that help one task
 
 
 class Engine(Protocol):
@@ -77,6 +80,7 @@ class LocalEngine:
 
         If the plan runs one task at a time, each task uses all threads, and the next inputs are read meanwhile.
         Otherwise the threads form equal teams, one for each task in flight, and larger ones for the last tasks.
+        A team that has no task left helps those that are slower.
         Threads beyond those of the plan form more teams, unless it has a budget or reads its inputs into memory.
         """
         tasks, setting = range(len(plan)) if tasks is None else tasks, plan.setting
@@ -91,22 +95,30 @@ class LocalEngine:
         with compute_threads() as of_kernels:
             of_kernels.reserve(threads)
             for n_tasks, at_once in stages(len(tasks), threads, in_flight, setting.most_sharing):
-                self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once, threads // at_once)
+                team = threads // at_once
+                lender = of_kernels.lender(most=min(at_once - 1, _HELPING_TEAMS) * team)
+                self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once, team, lender)
                 tasks = tasks[n_tasks:]
 
     @staticmethod
-    def _in_teams(plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int, team: int) -> None:
+    def _in_teams(
+        plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], n_teams: int, team: int, lender: Lender
+    ) -> None:
         """Run several tasks at a time. The thread that computes the next result passes it on, and wakes no other."""
         if n_teams == 1:
             for i in tasks:
                 accept(worker.run(plan.task(i), team))
             return
         turns, stop = Turns(accept, tasks, most_ahead=n_teams), threading.Event()
+        may_need_help = tasks[-2 * n_teams :]  # `turns` lets no team finish while an earlier task runs
+        n_left = count(len(tasks) - 1, -1)
 
         def work(i: int, _: object) -> None:
             try:
-                with stopped_by(stop):
+                with stopped_by(stop), borrowing_from(lender if i >= may_need_help[0] else None):
                     turns.add(worker.run(plan.task(i), team))
+                if next(n_left) < n_teams:
+                    lender.lend(team)
             except BaseException:
                 turns.close()
                 raise

@@ -14,7 +14,7 @@ from typing import Self
 
 import numpy as np
 
-from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.blocks import column_blocks, in_chunks, row_blocks, shape_of_call, split_scale
 from cqs.kernels.contract import KeyChunk
@@ -100,8 +100,8 @@ class Call:
         if sum(self.sizes) == 0:
             return Partial.empty(np, self.result.out.shape, self.dtype)
         with compute_threads() as pool:
-            n_threads = self.shape.worth(threads)
-            pool.share(self.units(n_threads), self.run, n_threads)
+            most = self.shape.worth(threads + most_borrowed())
+            pool.share(self.units(most), self.run, min(threads, most), most)
         return self.result
 
     @property

@@ -15,7 +15,8 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.threads import Threads, delayed_interrupts
+from cqs.backend.interrupts import delayed_interrupts
+from cqs.backend.threads import Threads
 from cqs.errors import OutputError, SourceError
 from cqs.sources.files import hold, reason_of, release, rename, replaced_error, unfinished_of
 from cqs.sources.marks import NAME, mark, run_of

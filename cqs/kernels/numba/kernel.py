@@ -17,7 +17,7 @@ from typing import Self
 import numpy as np
 
 from cqs.backend.blas import single_threaded_blas
-from cqs.backend.threads import Workspace, advance, compute_threads, raise_if_stopped
+from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import KeyChunk, Request, check_chunks, gathered
@@ -225,14 +225,14 @@ class _Call:
 
     def computed(self, threads: int) -> Partial:
         """Compute the result."""
-        cut, n_threads = self.cut, self.cut.shape.worth(threads)
+        cut = self.cut
         if cut.shape.n_keys == 0:
             return Partial.empty(np, self.result.out.shape, self.result.out.dtype)
         if self.result.lse.size > 0:
             with compute_threads(uses_blas=False) as pool:  # limiting it takes a tenth of a short call
-                n_threads = min(n_threads, len(cut.heads) * len(cut.blocks))
-                rounds = Rounds(cut.rounds(n_threads))
-                pool.share(range(n_threads), lambda _, work: self.run(rounds, work), n_threads)
+                most = min(cut.shape.worth(threads + most_borrowed()), len(cut.heads) * len(cut.blocks))
+                rounds = Rounds(cut.rounds(most))
+                pool.share(range(most), lambda _, work: self.run(rounds, work), min(threads, most), most)
         return self.result
 
     @property
