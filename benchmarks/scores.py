@@ -41,6 +41,7 @@ def main() -> None:
         "bias, one for all heads": {"bias": bias[:1]},
         "bias, one for each head": {"bias": bias},
         "score_mod": {"score_mod": lambda score, b, h, q_idx, k_idx: score * 2},
+        "score_mod of distances": {"score_mod": lambda score, b, h, q_idx, k_idx: score - abs(q_idx - k_idx) / 256},
     }
     contestants = {
         (name, contestant): run

@@ -247,3 +247,18 @@ def test_samples_notice_a_change_in_a_later_head() -> None:
         return sample_of(mask.bind((), 2, 100, 100), (2,), 100, 100)
 
     assert sample(1) == sample(1) != sample(9)
+
+
+def test_array_code_evaluates_a_function_once_more_for_each_head_of_gradients() -> None:
+    n_pairs: list[int] = []
+
+    def every_third(b: int, h: int, q_idx: np.ndarray, k_idx: np.ndarray) -> np.ndarray:
+        n_pairs[-1] += q_idx.size * k_idx.size
+        return (q_idx - k_idx) % 3 == 0
+
+    options = {"mask": cqs.masks.Predicate(every_third), "kernel": "blockwise", "engine": cqs.engines.LocalEngine(1)}
+    for n_heads in (1, 5):
+        x = np.ones((n_heads, 700, 4), np.float32)
+        n_pairs.append(0)
+        cqs.attention_backward(x, x, x, x, x, x[..., 0], **options)
+    assert n_pairs[1] - n_pairs[0] == 4 * 700**2

@@ -1,6 +1,7 @@
 """Array code applies caps and biases by distance to a block in few steps, and with NumPy without copies of it."""
 
 import tracemalloc
+from dataclasses import replace
 from typing import Any
 
 import array_api_strict
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 from allocations import traced
 
+import cqs
 from cqs.backend.arrays import namespace_of
 from cqs.kernels import Region
 from cqs.kernels.stacked import StackRegions
@@ -53,9 +55,43 @@ def test_numpy_makes_no_matrix(kind: str) -> None:
         assert tracemalloc.get_traced_memory()[1] < scores[0].nbytes // 4
 
 
-@pytest.mark.parametrize(("kind", "n_steps"), [("cap", 1), ("ALiBi", 2), ("Relative", 2)])
-def test_heads_are_changed_together(kind: str, n_steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", FORMULAS)
+def test_heads_are_changed_together(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     steps, apply = [], Scores.apply
     monkeypatch.setattr(Scores, "apply", lambda *x: steps.append(x) or apply(*x))
     change(kind, np.zeros((2, 4, 3, 5)), [range(3)], [range(2), range(7, 10)])
-    assert len(steps) == n_steps
+    assert len(steps) == 1
+
+
+def distances_as_scores(sizes: list[int]) -> Scores:
+    """Return changes whose `score_mod` notes the number of scores of each call."""
+
+    def score_mod(scores: Any, q_idx: Any, k_idx: Any) -> Any:
+        sizes.append(scores.shape[-2] * scores.shape[-1])
+        k_idx -= 1  # the next call must not see this
+        return scores + namespace_of(scores=scores).astype(1000 * q_idx - k_idx - 1, scores.dtype)
+
+    return Scores(score_mod=score_mod)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("library", "n_calls"), [(np, 3), (array_api_strict, 1)])
+def test_a_function_gets_all_runs_at_once_and_with_numpy_few_rows(library: Any, n_calls: int) -> None:
+    queries, keys = (range(7), range(20, 300), range(400, 413)), (range(3), range(24, 900), range(950, 1100))
+    sizes, region = list[int](), Region(queries, keys)
+    region, pieces = replace(region, scores=distances_as_scores(sizes)), [range(1, 500), range(510, 1020)]
+    scores = library.zeros((1, 295, 1009))
+    region.change(namespace_of(scores=scores), scores, range(5, 300), pieces)
+    expected = 1000 * np.concatenate(queries)[5:, None] - np.concatenate(keys)[np.concatenate(pieces)]
+    assert np.array_equal(np.from_dlpack(scores)[0], expected)
+    assert (len(sizes), sum(sizes)) == (n_calls, expected.size)
+
+
+def test_gradients_call_a_function_once_for_each_block() -> None:
+    pytest.importorskip("torch")
+    x, calls = np.random.default_rng(0).standard_normal((1, 26 * 13, 4)), list[int]()
+    options: dict[str, Any] = {"workers": 13, "score_mod": lambda s, b, h, i, j: calls.append(len(i)) or s * 2}
+    out, lse = cqs.attention(x, x, x, return_lse=True, **options)
+    calls.clear()
+    cqs.attention_backward(x, x, x, x, out, lse, **options)
+    assert calls.count(4 * 26) == 13  # a task has 4 groups
+    assert 26 not in calls

@@ -29,7 +29,7 @@ from cqs.backend.threads import Workspace, advance, raise_if_stopped
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.hidden import window_of
-from cqs.kernels.recomputed_weights import Blocks, unseeing
+from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative
@@ -37,8 +37,6 @@ from cqs.scores.score_mod_gradients import VJP
 from cqs.types import Array, Booleans, DType, Namespace
 
 __all__ = ["QueryRows", "add_at", "add_to_bias", "differentiate", "slopes_of_cap"]
-
-_VJPs = list[tuple[tuple[slice, slice], VJP]]  # for each part of a block, the vector-Jacobian product of a `score_mod`
 
 
 class QueryRows(NamedTuple):
@@ -122,14 +120,15 @@ def differentiate(
             scores = arrays.product("scores", scaled, k.mT)  # (*, rows, columns)
             if for_scores != 1:
                 scores *= for_scores
-            slopes, vjps = slopes_of_cap(xp, region, scores), _vjps(xp, region, scores, block, pieces)
+            slopes, vjp = slopes_of_cap(xp, region, scores), _change(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
             dscores = arrays.product("dscores", dout, v.mT)
             dscores -= delta
             dscores *= weights
-            if vjps:
+            if vjp is not None:
                 arrays.clear(dscores, hidden)
-                _differentiate_mod(region, dscores, vjps)
+                _differentiate_mod(region, dscores, vjp)
+                del vjp  # frees what PyTorch has recorded
             if bias_sums is not None:
                 arrays.clear(dscores, hidden)
                 add_to_bias(xp, dscores, region, block, pieces, bias_sums)
@@ -156,27 +155,22 @@ def slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:
     return None if softcap is None else 1 / xp.cosh(scores / softcap) ** 2
 
 
-def _vjps(xp: Namespace, region: Region, scores: Array, rows: range, pieces: Sequence[range]) -> _VJPs:
-    """Apply the `score_mod`, if there is one, to the scaled scores of each rectangle, to differentiate it later."""
+def _change(xp: Namespace, region: Region, scores: Array, rows: range, pieces: Sequence[range]) -> VJP | None:
+    """Change scaled scores in place. Return the vector-Jacobian product of the `score_mod`, if there is one."""
     if region.scores is None or region.scores.score_mod is None:
-        return []
+        region.change(xp, scores, rows, pieces)
+        return None
     if region.scores.captured is not None and not bool(xp.all(xp.isfinite(scores))):
         # NaN in a hidden key must not reach the gradients of captured tensors, which sum over all pairs
-        scores = xp.where(xp.asarray(region.visible(rows, pieces), device=scores.device), scores, xp.zeros_like(scores))
-    vjps: _VJPs = []
-    for _, _, (row, column), queries, keys in region.rectangles(rows, pieces):
-        window = slice(row, row + len(queries)), slice(column, column + len(keys))
-        vjps.append((window, region.scores.vjp(xp, scores[window], queries, keys)))
-    return vjps
+        set_hidden(xp, scores, list(region.hidden(rows, pieces)), 0.0)
+    return region.scores.apply_for_gradients(xp, scores, *region.tokens(rows, pieces))
 
 
-def _differentiate_mod(region: Region, dscores: Array, vjps: _VJPs) -> None:
+def _differentiate_mod(region: Region, dscores: Array, vjp: VJP) -> None:
     """Turn the gradients of the new scores into those of the scores, in place, and add those of captured tensors."""
-    while vjps:  # frees what PyTorch has recorded
-        window, vjp = vjps.pop()
-        dscores[window], of_captured = vjp(dscores[window])
-        if region.scores is not None and region.scores.captured is not None:
-            region.scores.captured.add(of_captured)
+    dscores[...], of_captured = vjp(dscores)
+    if region.scores is not None and region.scores.captured is not None:
+        region.scores.captured.add(of_captured)
 
 
 def add_to_bias(

@@ -6,6 +6,7 @@ as much as one with a few hundred. Columns that no row sees are skipped.
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from math import prod
 
@@ -118,7 +119,8 @@ def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator
 
 def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:
     """Return the columns that `rows` see in blocks of at most `width` columns, each a list of ranges."""
-    pieces = columns_seen(region, rows)
+    find = partial(columns_seen, region, rows)
+    pieces = find() if region.mask.has_edges else region.cached_columns.get(rows, find)  # others are evaluated
     starts = list(accumulate((len(piece) for piece in pieces), initial=0))  # positions in the packed columns
     return [
         [

@@ -86,13 +86,12 @@ class Blocks:
     def weights(
         self, scores: Array, lse: Array, region: Region, rows: range, pieces: Sequence[range]
     ) -> tuple[Array, list[Hidden]]:
-        """Turn the scaled scores of a block into weights; return them, and what is hidden in the block.
+        """Turn the changed scores of a block into weights; return them, and what is hidden in the block.
 
         `lse` are the log-sum-exps of its rows, `(*, rows, 1)`, as returned by `unseeing`. The scores are modified; for
         NumPy, the weights take their place.
         """
         xp = self._xp
-        region.change(xp, scores, rows, pieces)
         hidden = list(region.hidden(rows, pieces))
         if self._is_numpy:
             for window, pairs in hidden:

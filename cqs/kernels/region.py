@@ -24,7 +24,7 @@ from cqs.types import Array, Booleans, Integers, Namespace
 
 __all__ = ["Region"]
 
-_MOST_KEPT = 512  # hidden rectangles that are cached
+_MOST_KEPT = 512  # hidden rectangles that are cached, and runs of columns
 
 
 @dataclass(frozen=True)
@@ -203,13 +203,13 @@ class Region:
 
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Apply soft cap, bias and `score_mod` to the scaled scores of a block, in place. Any library."""
-        if self.scores is None:
-            return
-        parts = (rectangle[2:] for rectangle in self.rectangles(rows, pieces))
-        is_cap = self.scores.bias is None and not self.has_score_mod  # which does not depend on the tokens
-        for corner, queries, keys in [((0, 0), rows, range(sum(map(len, pieces))))] if is_cap else parts:
-            window = window_of(corner, queries, keys)
-            scores[window] = self.scores.apply(xp, scores[window], queries, keys)
+        if self.scores is not None and rows and any(pieces):
+            self.scores.apply(xp, scores, *self.tokens(rows, pieces))
+
+    def tokens(self, rows: range, pieces: Sequence[range]) -> tuple[list[range], list[range]]:
+        """Return the runs of tokens of a block's rows, and those of its columns."""
+        queries = [tokens for _, _, tokens in _overlaps(self.queries, self._query_ends, rows)]
+        return queries, [tokens for piece in pieces for _, tokens in self.key_runs(piece)]
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Set the hidden scores of a block to -inf, in place, whatever they were. Any library."""
@@ -346,6 +346,11 @@ class Region:
             return [range(self.n_columns)]
         pairs = zip([0, *self._key_ends], self._key_ends, strict=False)
         return [range(first, end) for j, (first, end) in enumerate(pairs) if (i, j) not in self.foreign]
+
+    @lazy_property
+    def cached_columns(self) -> BoundedCache[range]:
+        """The columns that some blocks of rows have been found to see, for the other heads."""
+        return BoundedCache(_MOST_KEPT)
 
     @lazy_property
     def _cached_parts(self) -> BoundedCache[HiddenPart]:

@@ -8,6 +8,7 @@ import numpy as np
 
 from cqs.broadcasting import index_before_broadcast
 from cqs.caching import lazy_property
+from cqs.kernels.blocks import in_chunks
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
 from cqs.kernels.stacked_masks import pairs_of_stack
@@ -92,16 +93,17 @@ class _Stacked(Region):
         if (of_stack := changes.of_stack(xp, self.stack)) is not None:
             Region(self.queries, self.keys, scores=of_stack).change(xp, scores, rows, pieces)
             return
-        distinct, rectangles = DistinctHeads(self.stack, changes.lead), list(self.rectangles(rows, pieces))
+        distinct, (queries, keys) = DistinctHeads(self.stack, changes.lead), self.tokens(rows, pieces)
         is_seen = None  # a function need not answer for keys that its head does not see, such as padding
         if changes.score_mod is not None and self.is_masked:
             is_seen = np.broadcast_to(self.visible(rows, pieces).any(axis=-2), (*distinct.shape, scores.shape[-1]))
         for head, place in zip(distinct.heads(), distinct.places(), strict=True):
-            of_head, hull = changes.at(head), range(scores.shape[-1]) if is_seen is None else _hull(is_seen[place])
-            for _, _, (row, column), queries, keys in rectangles:
-                if seen := keys[max(hull.start - column, 0) : max(hull.stop - column, 0)]:
-                    window = *place, *window_of((row, max(column, hull.start)), queries, seen)
-                    scores[window] = of_head.apply(xp, scores[window], queries, seen)
+            if hull := range(scores.shape[-1]) if is_seen is None else _hull(is_seen[place]):
+                seen = [keys[n][part.start : part.stop] for n, part in in_chunks([hull], list(map(len, keys)))]
+                window = *place, *window_of((0, hull.start), rows, hull)
+                of_head = scores[window]
+                changes.at(head).apply(xp, of_head, queries, seen)
+                scores[window] = of_head
 
     def _pairs(self, rows: range) -> Booleans:
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""

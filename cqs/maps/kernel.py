@@ -74,6 +74,7 @@ def sum_weights(
             scores = arrays.product("scores", scaled, k.mT)
             if for_scores != 1:
                 scores *= for_scores
+            region.change(xp, scores, block, pieces)
             weights, _ = arrays.weights(scores, block_lse, region, block, pieces)
             if rest is not None:
                 weights *= xp.exp(-rest[..., window, :])

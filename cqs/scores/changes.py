@@ -1,8 +1,10 @@
 """All changes of the scores of a call, as kernels get them."""
 
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import accumulate, product
 from typing import Any, Self
 
 import numpy as np
@@ -16,12 +18,15 @@ from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_diagonals
 from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
-from cqs.scores.score_mod_gradients import VJP, CapturedSums, vjp_of
+from cqs.scores.score_mod_gradients import VJP, CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
 __all__ = ["Scores"]
 
 _LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, larger ones change none
+# Scores that a `score_mod` gets at a time. With more, the C library returns the memory of the function's temporary
+# arrays to the system after each call, and the page faults of the next can take longer than attention.
+_MOST_MODIFIED = 1 << 17
 _HUGE_CAP, _UNCAPPED = 2.0**64, 2.0**32  # a cap above the first changes no digit of scores below the second
 
 
@@ -152,20 +157,41 @@ class Scores:
         first = self.n_queries - queries.stop + keys.start
         return slice(first, first + len(queries) + len(keys) - 1)
 
-    def vjp(self, xp: Namespace, scores: Array, queries: range, keys: range) -> VJP:
-        """Apply `score_mod` to scaled scores `(t, s)` of one head, and return its vector-Jacobian product."""
-        assert self.score_mod is not None
-        unmodified = replace(self, score_mod=None).apply(xp, xp.asarray(scores, copy=True), queries, keys)
-        leaves = () if self.captured is None else self.captured.leaves
-        return vjp_of(self.score_mod, unmodified, *_indices(xp, scores, queries, keys), leaves)
-
-    def apply(self, xp: Namespace, scores: Array, queries: range, keys: range) -> Array:
-        """Return the new scores `(..., t, s)` of some queries and keys. The old ones may be overwritten.
+    def apply(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
+        """Change scaled scores `(..., t, s)` in place. Their rows and columns are runs of tokens, side by side.
 
         The changes must be the same for all heads, or come from `of_stack`.
         """
+        self._cap_and_add(xp, scores, queries, keys)
+        if self.score_mod is None:
+            return
+        *_, t, s = scores.shape
+        most_rows = max(_MOST_MODIFIED // max(s, 1), 1) if is_numpy(xp) else max(t, 1)
+        for first in range(0, t, most_rows):
+            rows = slice(first, min(first + most_rows, t))
+            q_idx, k_idx = _indices(xp, scores, queries, keys)  # the function may change them
+            new = self.score_mod(scores[..., rows, :], q_idx[rows, :], k_idx)  # type: ignore[call-arg, misc]
+            scores[..., rows, :] = xp.astype(new, scores.dtype, copy=False)
+
+    def apply_for_gradients(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> VJP:
+        """Do what `apply` does to the scores `(t, s)` of a head; return the `score_mod`'s vector-Jacobian product."""
+        assert self.score_mod is not None
+        self._cap_and_add(xp, scores, queries, keys)
+        leaves = () if self.captured is None else self.captured.leaves
+        scores[...], vjp = with_vjp(self.score_mod, scores, *_indices(xp, scores, queries, keys), leaves)
+        return vjp
+
+    def _cap_and_add(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
         if self.softcap is not None:
-            scores = _capped(xp, scores, self.softcap)
+            scores[...] = _capped(xp, scores, self.softcap)
+        if self.bias is not None:
+            for (rows, some_queries), (columns, some_keys) in product(_placed(queries), _placed(keys)):
+                part = scores[..., rows, columns]
+                self._add_bias(xp, part, some_queries, some_keys)
+                if not is_numpy(xp):  # the array API does not promise a view
+                    scores[..., rows, columns] = part
+
+    def _add_bias(self, xp: Namespace, scores: Array, queries: range, keys: range) -> None:
         if isinstance(self.bias, ALiBi):
             add_alibi(xp, scores, self.bias, queries, keys)
         elif isinstance(self.bias, Relative):
@@ -177,15 +203,18 @@ class Scores:
             columns = slice(keys.start, keys.stop) if S > 1 else slice(None)
             block = xp.asarray(self.bias[..., rows, columns], device=scores.device)
             scores += xp.astype(xp.reshape(block, block.shape[-scores.ndim :]), scores.dtype, copy=False)
-        if self.score_mod is not None:
-            q_idx, k_idx = _indices(xp, scores, queries, keys)
-            scores = xp.astype(self.score_mod(scores, q_idx, k_idx), scores.dtype)  # type: ignore[call-arg, misc]
-        return scores
 
 
-def _indices(xp: Namespace, scores: Array, queries: range, keys: range) -> tuple[Array, Array]:
+def _placed(runs: Sequence[range]) -> Iterator[tuple[slice, range]]:
+    """Yield runs that are side by side, each after the slice at which it is."""
+    for run, end in zip(runs, accumulate(map(len, runs)), strict=True):
+        yield slice(end - len(run), end), run
+
+
+def _indices(xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> tuple[Array, Array]:
     """Return the token numbers that a `score_mod` gets, `(t, 1)` and `(s,)`."""
-    q_idx, k_idx = (xp.arange(tokens.start, tokens.stop, device=scores.device) for tokens in (queries, keys))
+    parts = ([xp.arange(run.start, run.stop, device=scores.device) for run in runs] for runs in (queries, keys))
+    q_idx, k_idx = (x[0] if len(x) == 1 else xp.concat(x) for x in parts)
     return q_idx[:, None], k_idx
 
 

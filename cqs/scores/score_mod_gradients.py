@@ -13,7 +13,7 @@ from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.types import Array
 
-__all__ = ["VJP", "CapturedSums", "added", "check_differentiable", "vjp_of"]
+__all__ = ["VJP", "CapturedSums", "added", "check_differentiable", "with_vjp"]
 
 # gradient of the new scores -> gradients of the scores, and of each tensor that the function captures
 VJP = Callable[[Array], tuple[Array, list[Array | None]]]
@@ -25,7 +25,8 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
         return
     try:
         scores, q_idx, k_idx = made_up(like, problem)
-        vjp_of(partial(of_head, score_mod, 0, 0), scores, q_idx, k_idx, leaves_of(score_mod))(scores)
+        _, vjp = with_vjp(partial(of_head, score_mod, 0, 0), scores, q_idx, k_idx, leaves_of(score_mod))
+        vjp(scores)
     except CQSError:
         raise
     except Exception as error:
@@ -96,10 +97,10 @@ def added(sums: Sequence[Array | None], gradients: Sequence[Array | None]) -> li
     return [b if a is None else a if b is None else a + b for a, b in pairs]
 
 
-def vjp_of(
+def with_vjp(
     score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...] = ()
-) -> VJP:
-    """Apply a function of tensors to scores of one head, and return its vector-Jacobian product.
+) -> tuple[Array, VJP]:
+    """Apply a function of tensors to scores of one head; return the new scores, and its vector-Jacobian product.
 
     That is a function of the gradient of the new scores. It returns those of the scores and of the `leaves`, tensors
     that `score_mod` captures.
@@ -125,7 +126,7 @@ def vjp_of(
             wide = _of_seen_pairs(score_mod, input_scores, queries, keys, leaves, of_new)
         return (dscores if is_tensor(scores) else like_scores(dscores, scores)), wide
 
-    return differentiate
+    return (new.detach().to(scores.dtype) if is_tensor(scores) else like_scores(new, scores)), differentiate
 
 
 def _of_seen_pairs(
@@ -139,6 +140,6 @@ def _of_seen_pairs(
     sums: list[Array | None] = [None for _ in leaves]
     for i, is_seen in enumerate(dnew != 0):
         if is_seen.any():
-            vjp = vjp_of(score_mod, scores[i : i + 1, is_seen], q_idx[i : i + 1], k_idx[is_seen], leaves)
+            _, vjp = with_vjp(score_mod, scores[i : i + 1, is_seen], q_idx[i : i + 1], k_idx[is_seen], leaves)
             sums = added(sums, vjp(dnew[i : i + 1, is_seen])[1])
     return sums

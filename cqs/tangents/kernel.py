@@ -209,6 +209,7 @@ def _blocks(head: Head) -> Iterator[_Block]:
                 log_slopes_dot = None if rows.dout is None else -2 * xp.tanh(scores / cap) * (scores_dot / cap)
                 scores_dot *= slopes
             head.region_dot.change(xp, scores_dot, queries, pieces)
+            region.change(xp, scores, queries, pieces)
             weights, hidden = arrays.weights(scores, lse, region, queries, pieces)
             yield _Block(
                 region, arrays, queries, pieces, places, rows, keys, keys_dot, weights, hidden, scores_dot, slopes,
