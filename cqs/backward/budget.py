@@ -122,7 +122,7 @@ class BackwardCandidate(GradientCandidate):
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""
-        has_stacks = not (self._is_compiled or self.setting.differentiates_scores)
+        has_stacks = self.setting.differentiates_scores or not self._is_compiled
         block = BlockSizes.of(call, self.grain.block_bytes, has_stacks)
         width = call.width + call.value_width
         blocks = _BLOCKS + _CHANGES * self.setting.changes_scores + _SLOPES * self.setting.differentiates_scores

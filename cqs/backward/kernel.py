@@ -20,7 +20,7 @@ All of these are sums over pairs. So the contribution of some queries, given the
 computed on its own, and contributions can be added in any order.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import prod
 from typing import NamedTuple
 
@@ -33,7 +33,6 @@ from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative
-from cqs.scores.score_mod_gradients import VJP
 from cqs.types import Array, Booleans, DType, Namespace
 
 __all__ = ["QueryRows", "add_at", "add_to_bias", "differentiate", "slopes_of_cap"]
@@ -80,8 +79,7 @@ def differentiate(
     gradients : sequence of KeyChunk
         Accumulators of dtype `dtype` for the gradients of each chunk. The contribution is added in place.
     scale, region
-        See `cqs.kernels.Attend`. Mask and scores are those of these heads. A `score_mod` must take tensors, and needs
-        a call for each head.
+        See `cqs.kernels.Attend`. Mask and scores are those of these heads. A `score_mod` must take tensors.
     dtype : data type
         Dtype of the computation, float32 or float64.
     blocks : sequence of range, optional
@@ -120,15 +118,15 @@ def differentiate(
             scores = arrays.product("scores", scaled, k.mT)  # (*, rows, columns)
             if for_scores != 1:
                 scores *= for_scores
-            slopes, vjp = slopes_of_cap(xp, region, scores), _change(xp, region, scores, block, pieces)
+            slopes, vjps = slopes_of_cap(xp, region, scores), _change(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
             dscores = arrays.product("dscores", dout, v.mT)
             dscores -= delta
             dscores *= weights
-            if vjp is not None:
+            if vjps:
                 arrays.clear(dscores, hidden)
-                _differentiate_mod(region, dscores, vjp)
-                del vjp  # frees what PyTorch has recorded
+            while vjps:  # frees what PyTorch has recorded
+                vjps.pop()(dscores)
             if bias_sums is not None:
                 arrays.clear(dscores, hidden)
                 add_to_bias(xp, dscores, region, block, pieces, bias_sums)
@@ -155,22 +153,14 @@ def slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:
     return None if softcap is None else 1 / xp.cosh(scores / softcap) ** 2
 
 
-def _change(xp: Namespace, region: Region, scores: Array, rows: range, pieces: Sequence[range]) -> VJP | None:
-    """Change scaled scores in place. Return the vector-Jacobian product of the `score_mod`, if there is one."""
-    if region.scores is None or region.scores.score_mod is None:
-        region.change(xp, scores, rows, pieces)
-        return None
-    if region.scores.captured is not None and not bool(xp.all(xp.isfinite(scores))):
+def _change(
+    xp: Namespace, region: Region, scores: Array, rows: range, pieces: Sequence[range]
+) -> list[Callable[[Array], None]]:
+    """Change scaled scores in place. Return the vector-Jacobian products of the calls of a `score_mod`."""
+    if region.scores is not None and region.scores.captured is not None and not bool(xp.all(xp.isfinite(scores))):
         # NaN in a hidden key must not reach the gradients of captured tensors, which sum over all pairs
         set_hidden(xp, scores, list(region.hidden(rows, pieces)), 0.0)
-    return region.scores.apply_for_gradients(xp, scores, *region.tokens(rows, pieces))
-
-
-def _differentiate_mod(region: Region, dscores: Array, vjp: VJP) -> None:
-    """Turn the gradients of the new scores into those of the scores, in place, and add those of captured tensors."""
-    dscores[...], of_captured = vjp(dscores)
-    if region.scores is not None and region.scores.captured is not None:
-        region.scores.captured.add(of_captured)
+    return [vjp for step in region.changes(xp, rows, pieces) if (vjp := step.apply_for_gradients(xp, scores))]
 
 
 def add_to_bias(

@@ -12,7 +12,7 @@ from cqs.backward.heads import Differentiate, differentiate_heads, keys_of_head,
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.short_heads import differentiate_short_heads
-from cqs.backward.stacks import differentiate_stacks, for_each_stack, most_stacked, share
+from cqs.backward.stacks import captured_of, differentiate_stacks, for_each_stack, most_stacked, share
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import HeadBlock
@@ -20,7 +20,6 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.stacks import Stack
 from cqs.schedule.task import head_in_problem
 from cqs.schedule.teams import stages
-from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
 __all__ = ["differentiate_per_head"]
@@ -48,7 +47,7 @@ def differentiate_per_head(
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.
     """
     batch = rows.q.shape[:-3]
-    if kernel is differentiate_heads and not region.has_score_mod and most_stacked(rows.q, chunks, block_bytes) > 1:
+    if (kernel is differentiate_heads or region.has_score_mod) and most_stacked(rows.q, chunks, block_bytes) > 1:
         return differentiate_stacks(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes, heads=heads,
             bias_sums=bias_sums,
@@ -95,14 +94,8 @@ def _differentiate_heads(
         of_head = regions.at(head)
         dq[(*head, ...)] = kernel(rows_of_head(rows, (*head, None)), *of_keys, bias_sums=sums, region=of_head)[0, ...]
 
-    # items that add to a bias may have heads of all entries, which would be gathered in another order on other threads
-    captured = _captured(region) if bias_sums is None else None
-    for_each_stack(add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], 1, bias_sums, threads, captured)
+    for_each_stack(add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], 1, bias_sums, threads, captured_of(region))
     return dq
-
-
-def _captured(region: Region) -> CapturedSums | None:
-    return None if region.scores is None else region.scores.captured
 
 
 def _differentiate_entries(
@@ -122,7 +115,7 @@ def _differentiate_entries(
         of_entry = region.at(head_in_problem(heads, b))  # not kept, since it caches what the mask hides
         dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=of_entry, threads=threads)
 
-    entries, captured = list(np.ndindex(*rows.q.shape[:-3])), _captured(region)
+    entries, captured = list(np.ndindex(*rows.q.shape[:-3])), captured_of(region)
     with compute_threads() as shared:
         shared.reserve(threads)
         for n, at_once in stages(len(entries), threads, in_flight=threads):

@@ -17,7 +17,7 @@ from cqs.schedule.stacks import Stack, stack_cuts, stack_size
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
-__all__ = ["differentiate_stacks", "for_each_stack", "most_stacked", "share"]
+__all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "most_stacked", "share"]
 
 Item = TypeVar("Item")
 
@@ -28,7 +28,7 @@ def differentiate_stacks(
     rows: QueryRows, chunks: Sequence[KeyChunk], gradients: Sequence[KeyChunk], *, scale: float, region: Region,
     threads: int, block_bytes: int, heads: HeadBlock | None, bias_sums: Array | None,
 ) -> Array:  # fmt: skip
-    """Compute what `cqs.backward.per_head.differentiate_per_head` computes, if there is no `score_mod`."""
+    """Compute what `cqs.backward.per_head.differentiate_per_head` computes, by array code."""
     dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
     regions = StackRegions(region, heads)
 
@@ -38,8 +38,11 @@ def differentiate_stacks(
             region=regions.at(stack), dtype=dq.dtype, block_bytes=block_bytes, space=space, bias_sums=sums,
         )  # fmt: skip
 
-    most = most_stacked(rows.q, chunks, block_bytes)
-    for_each_stack(add, tuple(dq.shape[:-2]), chunks[0].k.shape[-3], most, bias_sums, threads)
+    most, heads_of_q, scores = most_stacked(rows.q, chunks, block_bytes), tuple(dq.shape[:-2]), region.scores
+    # a function that tells only heads apart gets the fewest calls if each stack has one head of many entries
+    is_by_head = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
+    is_by_head &= prod(heads_of_q[:-1]) > 1
+    for_each_stack(add, heads_of_q, chunks[0].k.shape[-3], most, bias_sums, threads, captured_of(region), is_by_head)
     return dq
 
 
@@ -58,14 +61,17 @@ def for_each_stack(
     bias_sums: Array | None,
     threads: int,
     captured: CapturedSums | None = None,
+    is_by_head: bool = False,
 ) -> None:
     """Call `add` for stacks of at most `most` of the heads `(*B, H)`, in a fixed order where they add to the same.
 
     It gets the index of the query heads, that of their key heads, which are all different, the `(*, t, s)` sums of
-    their bias, and the buffers of its thread.
+    their bias, and the buffers of its thread. If `is_by_head`, a stack has only one head of each batch entry.
     """
     *batch, H = heads
-    shared, cuts = H // n_kv_heads, stack_cuts((*batch, n_kv_heads), most)
+    shared, cuts = H // n_kv_heads, stack_cuts((*batch, 1 if is_by_head else n_kv_heads), most)
+    if is_by_head:
+        cuts[-1] = list(range(n_kv_heads))
     differs = [n > 1 for n in (heads if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
     is_alone = all(is_own or n == 1 for is_own, n in zip(differs, heads, strict=True))
 
@@ -85,7 +91,13 @@ def for_each_stack(
             sums[...] += own_sums
 
     axes = ([[cut] for cut in axis] if is_own else [axis] for axis, is_own in zip(cuts, differs, strict=True))
-    share(list(product(*axes)), work, threads, captured)
+    # items that add to a bias may have heads of all entries, which would be gathered in another order on other threads
+    share(list(product(*axes)), work, threads, captured if bias_sums is None else None)
+
+
+def captured_of(region: Region) -> CapturedSums | None:
+    """Return where the gradients of the tensors that a `score_mod` captures are added."""
+    return None if region.scores is None else region.scores.captured
 
 
 def share(

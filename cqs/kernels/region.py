@@ -15,6 +15,7 @@ from typing import Self
 import numpy as np
 
 from cqs.caching import BoundedCache, lazy_property
+from cqs.kernels.change import Change
 from cqs.kernels.hidden import Hidden, HiddenPart, hidden_by_pairs, hidden_rectangles, is_scattered, window_of
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.runs import MOST_GAP, merged
@@ -203,13 +204,14 @@ class Region:
 
     def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Apply soft cap, bias and `score_mod` to the scaled scores of a block, in place. Any library."""
-        if self.scores is not None and rows and any(pieces):
-            self.scores.apply(xp, scores, *self.tokens(rows, pieces))
+        for step in self.changes(xp, rows, pieces):
+            step.apply(xp, scores)
 
-    def tokens(self, rows: range, pieces: Sequence[range]) -> tuple[list[range], list[range]]:
-        """Return the runs of tokens of a block's rows, and those of its columns."""
-        queries = [tokens for _, _, tokens in _overlaps(self.queries, self._query_ends, rows)]
-        return queries, [tokens for piece in pieces for _, tokens in self.key_runs(piece)]
+    def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
+        """Yield the steps of `change`."""
+        if self.scores is not None and rows and any(pieces):
+            queries = [tokens for _, _, tokens in _overlaps(self.queries, self._query_ends, rows)]
+            yield Change((...,), self.scores, queries, [run for piece in pieces for _, run in self.key_runs(piece)])
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Set the hidden scores of a block to -inf, in place, whatever they were. Any library."""

@@ -1,7 +1,7 @@
 """The masks and scores of a stack of heads, as one region. See `cqs.schedule.stacks`."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 
 import numpy as np
@@ -9,13 +9,14 @@ import numpy as np
 from cqs.broadcasting import index_before_broadcast
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import in_chunks
+from cqs.kernels.change import Change
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
 from cqs.kernels.stacked_masks import pairs_of_stack
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.schedule import HeadBlock
 from cqs.schedule.stacks import DistinctHeads, Stack
-from cqs.types import Array, Booleans, Namespace
+from cqs.types import Booleans, Namespace
 
 __all__ = ["StackRegions"]
 
@@ -85,25 +86,34 @@ class _Stacked(Region):
         parts = [self._pairs(rows)[..., piece.start : piece.stop] for piece in pieces]
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
-    def change(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
-        """Change the scores of each head, in place; those of all at once if possible."""
-        changes = self.scores
-        if changes is None:
-            return
-        if (of_stack := changes.of_stack(xp, self.stack)) is not None:
-            Region(self.queries, self.keys, scores=of_stack).change(xp, scores, rows, pieces)
-            return
-        distinct, (queries, keys) = DistinctHeads(self.stack, changes.lead), self.tokens(rows, pieces)
-        is_seen = None  # a function need not answer for keys that its head does not see, such as padding
-        if changes.score_mod is not None and self.is_masked:
-            is_seen = np.broadcast_to(self.visible(rows, pieces).any(axis=-2), (*distinct.shape, scores.shape[-1]))
+    def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
+        """Yield cap and bias, for all heads at once if possible, and then the calls of a `score_mod`."""
+        for whole in super().changes(xp, rows, pieces):
+            if (of_stack := whole.scores.of_stack(xp, self.stack)) is not None:
+                yield whole._replace(scores=of_stack)
+            else:
+                plain = replace(whole.scores, score_mod=None)
+                distinct = DistinctHeads(self.stack, plain.lead)
+                for head, place in zip(distinct.heads(), distinct.places(), strict=True):
+                    yield whole._replace(window=(*place, ...), scores=plain.at(head))
+            if self.has_score_mod:
+                yield from self._calls(whole, rows, pieces)
+
+    def _calls(self, whole: Change, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
+        """Yield a call of the `score_mod` for each set of heads that it cannot tell apart.
+
+        A function need not answer for keys that none of these heads sees, such as padding.
+        """
+        function, sizes = replace(whole.scores, softcap=None, bias=None), list(map(len, whole.keys))
+        distinct = DistinctHeads(self.stack, function.function_lead)
+        captured = function.at(next(distinct.heads())).captured  # one sum for the stack, as one thread computes it
+        is_seen = self.visible(rows, pieces).any(axis=-2) if self.is_masked else np.True_
+        is_seen = np.broadcast_to(is_seen, (*DistinctHeads(self.stack, function.heads).shape, sum(sizes)))
         for head, place in zip(distinct.heads(), distinct.places(), strict=True):
-            if hull := range(scores.shape[-1]) if is_seen is None else _hull(is_seen[place]):
-                seen = [keys[n][part.start : part.stop] for n, part in in_chunks([hull], list(map(len, keys)))]
+            if hull := _hull(is_seen[place]):
+                keys = [whole.keys[n][part.start : part.stop] for n, part in in_chunks([hull], sizes)]
                 window = *place, *window_of((0, hull.start), rows, hull)
-                of_head = scores[window]
-                changes.at(head).apply(xp, of_head, queries, seen)
-                scores[window] = of_head
+                yield Change(window, replace(function.at(head), captured=captured), whole.queries, keys)
 
     def _pairs(self, rows: range) -> Booleans:
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""
@@ -118,6 +128,6 @@ class _Stacked(Region):
 
 
 def _hull(is_seen: Booleans) -> range:
-    """Return the columns from the first that is seen to the last."""
-    columns = np.flatnonzero(is_seen)
+    """Return the columns from the first that any head sees to the last, given `(*, columns)`."""
+    columns = np.flatnonzero(is_seen.any(axis=tuple(range(is_seen.ndim - 1))))
     return range(columns[0], columns[-1] + 1) if len(columns) else range(0)

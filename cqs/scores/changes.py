@@ -1,7 +1,7 @@
 """All changes of the scores of a call, as kernels get them."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, product
@@ -17,8 +17,8 @@ from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_diagonals
-from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head
-from cqs.scores.score_mod_gradients import VJP, CapturedSums, with_vjp
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head, uses_entry_and_head
+from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
 __all__ = ["Scores"]
@@ -49,6 +49,8 @@ class Scores:
         T, from which the index into the table of a `Relative` follows.
     captured : CapturedSums or None
         Where the backward pass adds the gradients of tensors that `score_mod` captures.
+    uses_entry, uses_head : bool
+        Whether `score_mod` may use `b`, and `h`. Short heads that it cannot tell apart share its calls.
     """
 
     softcap: float | None = None
@@ -57,6 +59,8 @@ class Scores:
     heads: tuple[int, ...] = ()
     n_queries: int = 0
     captured: CapturedSums | None = None
+    uses_entry: bool = True
+    uses_head: bool = True
 
     __reduce__ = reduce_compactly
 
@@ -108,7 +112,8 @@ class Scores:
             score_mod = checked_score_mod(score_mod, like, problem, of_tensors)
         leaves = leaves_of(score_mod)
         captured = CapturedSums(leaves) if leaves else None
-        return cls(softcap, bias, score_mod, (*problem.batch, problem.n_heads), problem.n_queries, captured)
+        heads = (*problem.batch, problem.n_heads)
+        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *uses_entry_and_head(score_mod))
 
     @property
     def lead(self) -> tuple[int, ...]:
@@ -118,6 +123,12 @@ class Scores:
         if isinstance(self.bias, ALiBi):
             return (*shape_of(self.bias.offset), len(self.bias.slopes))
         return () if self.bias is None else lead_of(self.bias)
+
+    @property
+    def function_lead(self) -> tuple[int, ...]:
+        """Shape of the leading axes that `score_mod` can tell apart, which broadcasts to `(*B, H)`."""
+        *batch, n_heads = self.heads
+        return (*(n if self.uses_entry else 1 for n in batch), n_heads if self.uses_head else 1)
 
     def at(self, index: tuple[int, ...]) -> "Scores":
         """Return the changes for one batch entry and head, an index into `(*B, H)`."""
@@ -134,10 +145,8 @@ class Scores:
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
     def of_stack(self, xp: Namespace, stack: tuple[int | slice, ...]) -> "Scores | None":
-        """Return the changes for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
+        """Return cap and bias for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
         bias = self.bias
-        if self.score_mod is not None:
-            return None
         if isinstance(bias, ALiBi):
             if not is_numpy(xp) or shape_of(bias.offset):
                 return None
@@ -146,7 +155,7 @@ class Scores:
             bias = Relative(part_of(bias.table[..., None, :], stack)[..., 0, :])
         elif bias is not None:
             bias = part_of(bias, stack)
-        return replace(self, bias=bias)
+        return Scores(self.softcap, bias, None, self.heads, self.n_queries)
 
     def of_task(self) -> "Scores":
         """Return the same changes, with new sums for the gradients of captured tensors."""
@@ -165,21 +174,36 @@ class Scores:
         self._cap_and_add(xp, scores, queries, keys)
         if self.score_mod is None:
             return
-        *_, t, s = scores.shape
-        most_rows = max(_MOST_MODIFIED // max(s, 1), 1) if is_numpy(xp) else max(t, 1)
+        *heads, t, s = scores.shape
+        most_rows = max(_MOST_MODIFIED // max(math.prod(heads) * s, 1) if is_numpy(xp) else t, 1)
         for first in range(0, t, most_rows):
             rows = slice(first, min(first + most_rows, t))
-            q_idx, k_idx = _indices(xp, scores, queries, keys)  # the function may change them
-            new = self.score_mod(scores[..., rows, :], q_idx[rows, :], k_idx)  # type: ignore[call-arg, misc]
-            scores[..., rows, :] = xp.astype(new, scores.dtype, copy=False)
+            part, (q_idx, k_idx) = scores[..., rows, :], _indices(xp, scores, queries, keys)  # a call may change them
+            new = self.score_mod(*_as_matrix(xp, part, q_idx[rows, :]), k_idx)  # type: ignore[call-arg, misc]
+            scores[..., rows, :] = xp.reshape(xp.astype(new, scores.dtype, copy=False), part.shape)
 
-    def apply_for_gradients(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> VJP:
-        """Do what `apply` does to the scores `(t, s)` of a head; return the `score_mod`'s vector-Jacobian product."""
-        assert self.score_mod is not None
+    def apply_for_gradients(
+        self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]
+    ) -> Callable[[Array], Array] | None:
+        """Do what `apply` does. Return the vector-Jacobian product of the `score_mod`, if there is one.
+
+        That turns the gradients of the new scores into those of the function's argument, and adds to `captured`.
+        """
         self._cap_and_add(xp, scores, queries, keys)
+        if self.score_mod is None:
+            return None
+        shape, (q_idx, k_idx) = scores.shape, _indices(xp, scores, queries, keys)
         leaves = () if self.captured is None else self.captured.leaves
-        scores[...], vjp = with_vjp(self.score_mod, scores, *_indices(xp, scores, queries, keys), leaves)
-        return vjp
+        new, vjp = with_vjp(self.score_mod, *_as_matrix(xp, scores, q_idx), k_idx, leaves)
+        scores[...] = xp.reshape(new, shape)
+
+        def differentiate(dnew: Array) -> Array:
+            dscores, of_captured = vjp(xp.reshape(dnew, (-1, shape[-1])))
+            if self.captured is not None:
+                self.captured.add(of_captured)
+            return xp.reshape(dscores, shape)
+
+        return differentiate
 
     def _cap_and_add(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
         if self.softcap is not None:
@@ -216,6 +240,13 @@ def _indices(xp: Namespace, scores: Array, queries: Sequence[range], keys: Seque
     parts = ([xp.arange(run.start, run.stop, device=scores.device) for run in runs] for runs in (queries, keys))
     q_idx, k_idx = (x[0] if len(x) == 1 else xp.concat(x) for x in parts)
     return q_idx[:, None], k_idx
+
+
+def _as_matrix(xp: Namespace, scores: Array, q_idx: Array) -> tuple[Array, Array]:
+    """Return the rows of all heads below each other, and their token numbers."""
+    *heads, t, s = scores.shape
+    n = math.prod(heads)
+    return xp.reshape(scores, (n * t, s)), q_idx if n == 1 else xp.concat([q_idx] * n)
 
 
 def _capped(xp: Namespace, scores: Array, cap: float) -> Array:

@@ -31,6 +31,7 @@ __all__ = [
     "like_scores",
     "made_up",
     "of_head",
+    "uses_entry_and_head",
 ]
 
 # (scores, batch entry, query head, queries, keys) -> scores
@@ -94,17 +95,26 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         raise OptionError.of("score_mod", *LOST)
     if is_tensor(new) and is_dual(new):
         raise OptionError.of("score_mod", *DUAL)
-    function = score_mod.function if isinstance(score_mod, Capturing) else score_mod
     if dtype_name(new) == "bool":
         raise OptionError.of("score_mod", "return scores", "booleans", "to hide pairs, give `mask=Predicate(function)`")
     returns_tensors = is_tensor(like if calling.gives_tensors else new)
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
     heads = prod(problem.batch), problem.n_heads
-    n_entries, n_heads = (n if uses_argument(function, place) else 1 for place, n in enumerate(heads, 1))
+    n_entries, n_heads = (n if is_used else 1 for n, is_used in zip(heads, uses_entry_and_head(score_mod), strict=True))
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
     kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors}
-    return called(checked_calling("score_mod", function, answers, sizes, calling, **kind))
+    return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))
+
+
+def uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:
+    """Return whether a function may use its argument `b`, and `h`."""
+    return uses_argument(_as_given(score_mod), 1), uses_argument(_as_given(score_mod), 2)
+
+
+def _as_given(score_mod: Any) -> Any:
+    """Return the caller's own function."""
+    return _as_given(score_mod.function) if isinstance(score_mod, OfTensors | Capturing) else score_mod
 
 
 def made_up(
@@ -184,17 +194,14 @@ def like_scores(tensor: Array, scores: Array) -> Array:
 
 
 def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_idx: Array) -> Array:
-    """Call a `score_mod` with the scores of one head as a matrix, and check the shape of its result."""
-    n_axes = scores.ndim - 2
-    assert prod(scores.shape[:n_axes]) == 1, "kernels are called head by head"
-    matrix = scores[(0,) * n_axes + (...,)] if n_axes else scores
+    """Call a `score_mod` with a matrix of scores, and check the shape of its result."""
     with of_arrays("score_mod", "be a function of (score, b, h, q_idx, k_idx)"):
-        new = score_mod(matrix, b, h, q_idx, k_idx)
+        new = score_mod(scores, b, h, q_idx, k_idx)
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
     if is_tensor(new) and isinstance(scores, np.ndarray):  # as do operators of tensors
         new = like_scores(new, scores)
     shape = tuple(getattr(new, "shape", ()))
-    if shape != tuple(matrix.shape):
-        rule, got = f"return scores of the shape it is given, {tuple(matrix.shape)}", shape or type(new)
+    if shape != tuple(scores.shape):
+        rule, got = f"return scores of the shape it is given, {tuple(scores.shape)}", shape or type(new)
         raise ShapeError.of("score_mod", rule, got, "index by `q_idx` and `k_idx` alone")
-    return new[(None,) * n_axes + (...,)] if n_axes else new
+    return new

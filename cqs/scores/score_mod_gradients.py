@@ -13,7 +13,7 @@ from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.types import Array
 
-__all__ = ["VJP", "CapturedSums", "added", "check_differentiable", "with_vjp"]
+__all__ = ["CapturedSums", "added", "check_differentiable", "with_vjp"]
 
 # gradient of the new scores -> gradients of the scores, and of each tensor that the function captures
 VJP = Callable[[Array], tuple[Array, list[Array | None]]]
@@ -39,7 +39,7 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CapturedSums:
-    """Gradients of tensors that a `score_mod` captures. Each head has its own sums, as one thread computes it.
+    """Gradients of tensors that a `score_mod` captures. Each head, or stack, has its own: one thread computes it.
 
     Parameters
     ----------
