@@ -16,6 +16,7 @@ import numpy as np
 from cqs.backend.arrays import plain_arithmetic, usual_threads
 from cqs.backend.dlpack import plain_views
 from cqs.backend.graphs import hidden_from_checkpoints
+from cqs.backend.threads import borrowing_from
 from cqs.call import prepare_call
 from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
 from cqs.masks import Mask
@@ -109,7 +110,7 @@ def _whole(problem: AttentionProblem) -> Region:
 def _computed(plan: Plan, q: Array, k: Array, v: Array) -> tuple[Array, Array]:
     """Return the output, in the dtype of q, and the log-sum-exp, which may be a view of a larger array."""
     kernel, problem = KERNELS[plan.setting.kernel], plan.problem
-    with plain_arithmetic():
+    with plain_arithmetic(), borrowing_from(None):  # this may run inside a task of another call
         partial = attend_per_head(
             kernel.attend, q, [KeyChunk(k, v)], scale=problem.scale, region=_whole(problem),
             threads=plan.setting.threads, block_bytes=plan.grain.block_bytes,

@@ -106,6 +106,18 @@ def test_kernels_borrow_threads_and_give_the_same_bits(
     assert len(requests) > 2 or kernel == "numpy"
 
 
+@pytest.mark.parametrize("options", [{}, {"workers": 1}, {"workers": 3}], ids=str)
+def test_a_call_inside_a_task_borrows_no_threads_of_the_outer_call(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    x, requests, outer = np.ones((4, 500, 64), np.float32), list[Lender](), Lender(print, most_borrowed=3)
+    monkeypatch.setattr(Lender, "request", lambda self, *_: requests.append(self))
+    monkeypatch.setattr("cqs.shortcut.usual_threads", lambda _: 1)
+    with borrowing_from(outer):
+        cqs.attention(x, x, x, **options)
+    assert outer not in requests
+
+
 def test_an_error_of_a_lent_thread_is_raised() -> None:
     together = threading.Barrier(2, timeout=SECONDS)
 
@@ -126,7 +138,7 @@ def test_an_error_of_a_lent_thread_is_raised() -> None:
 
 def test_requests_end_with_their_call() -> None:
     started, array = list[object](), np.zeros(1)
-    lender, is_alive = Lender(started.append, most=3), weakref.ref(array)
+    lender, is_alive = Lender(started.append, most_borrowed=3), weakref.ref(array)
     with borrowing_from(lender):
         share(4, array.sum, 1)
     del array
@@ -139,7 +151,7 @@ def test_work_is_done_if_no_thread_can_be_started() -> None:
     def refuse(_: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    lender, done = Lender(refuse, most=3), list[int]()
+    lender, done = Lender(refuse, most_borrowed=3), list[int]()
     lender.lend(3)
     with borrowing_from(lender):
         Threads().share(range(5), lambda item, _: done.append(item), 1, most=4)

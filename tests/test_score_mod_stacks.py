@@ -8,7 +8,7 @@ import pytest
 import cqs
 from cqs.engines import LocalEngine
 from cqs.masks import Causal, KeyLengths
-from cqs.testing import assert_exact
+from cqs.testing import assert_exact, assert_exact_gradients
 
 B, H, G, N = 6, 4, 2, 24
 LENGTHS = [24, 0, 7, 19, 1, 12]
@@ -61,6 +61,39 @@ def test_a_shared_call_has_the_keys_of_the_longest_entry() -> None:
     mask = KeyLengths([7, 0, 19, 3, 1, 12])
     cqs.attention(*x, mask=mask, score_mod=lambda score, b, h, i, j: keys.append(j.tolist()) or score)
     assert keys[-1] == list(range(19))
+
+
+def test_a_function_that_fails_with_repeated_queries_shares_no_calls() -> None:
+    def own_key(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        _, rows, columns = np.intersect1d(i[:, 0], j, return_indices=True)  # finds each query once
+        score[rows, columns] += 2
+        return score
+
+    *x, _ = inputs()
+    assert_exact(cqs.attention(*x, score_mod=own_key), *x, bias=2 * np.eye(N))
+
+
+@pytest.mark.parametrize("n_tokens", [3, 4, 12, 100])
+def test_a_function_that_counts_on_consecutive_tokens_is_refused(n_tokens: int) -> None:
+    *x, _ = inputs(n_tokens=n_tokens)
+    with pytest.raises(cqs.errors.OptionError, match="each pair"):
+        cqs.attention(*x, score_mod=lambda score, b, h, i, j: score - abs(i - j[0] - np.arange(len(j))))
+
+
+@pytest.mark.parametrize("library", ["numpy", "torch"])
+def test_a_shared_call_gets_no_scores_of_padding(library: str) -> None:
+    xp, (q, k, v, _), mask = pytest.importorskip(library), inputs(), KeyLengths(LENGTHS)
+    padded = np.where(np.arange(N)[:, None] < np.reshape(LENGTHS, (B, 1, 1, 1)), k, np.nan)
+
+    def finite(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        assert xp.isfinite(score).all()
+        return xp.tanh(score)
+
+    out, lse = cqs.attention(q, padded, v, mask=mask, score_mod=finite, return_lse=True)
+    assert_exact(out, q, k, v, mask=mask, softcap=1.0)
+    if library == "torch":
+        found = cqs.attention_backward(q, q, padded, v, out, lse, mask=mask, score_mod=finite)
+        assert_exact_gradients(found, q, q, k, v, mask=mask, softcap=1.0)
 
 
 def gradients(uses: str, has_bias: bool, n_tokens: int = N, **options: Any) -> tuple[list[Any], list[Any], list[int]]:

@@ -22,12 +22,12 @@ class Lender:
     ----------
     start : function
         Function that runs some work on another thread.
-    most : int
-        Most threads that a kernel call may borrow.
+    most_borrowed : int
+        Most threads that a kernel call should ask for.
     """
 
-    def __init__(self, start: Callable[[Work], object], most: int) -> None:
-        self.most = most
+    def __init__(self, start: Callable[[Work], object], most_borrowed: int) -> None:
+        self.most_borrowed = most_borrowed
         self._start = start
         self._lock = threading.Lock()
         self._n_idle = 0

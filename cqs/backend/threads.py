@@ -93,7 +93,7 @@ def borrowing_from(lender: Lender | None) -> AbstractContextManager[None]:
 def most_borrowed() -> int:
     """Return the most threads that work which this thread shares out may borrow."""
     lender: Lender | None = getattr(_state, "lender", None)
-    return 0 if lender is None else lender.most
+    return 0 if lender is None else lender.most_borrowed
 
 
 class Workspace:
@@ -182,9 +182,9 @@ class Threads:
             if lender is not None:
                 lender.withdraw(helpers)
 
-    def lender(self, most: int) -> Lender:
+    def lender(self, most_borrowed: int) -> Lender:
         """Return a lender whose threads are of this pool. They must be `reserve`d."""
-        return Lender(lambda work: self._pool(1).submit(work), most)
+        return Lender(lambda work: self._pool(1).submit(work), most_borrowed)
 
     def reserve(self, n_threads: int) -> None:
         """Allow for so many threads in all, if several calls of `share` run at the same time."""

@@ -94,7 +94,9 @@ def _differentiate_heads(
         of_head = regions.at(head)
         dq[(*head, ...)] = kernel(rows_of_head(rows, (*head, None)), *of_keys, bias_sums=sums, region=of_head)[0, ...]
 
-    for_each_stack(add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], 1, bias_sums, threads, captured_of(region))
+    for_each_stack(
+        add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], 1, bias_sums, threads, captured=captured_of(region)
+    )
     return dq
 
 

@@ -40,9 +40,10 @@ def differentiate_stacks(
 
     most, heads_of_q, scores = most_stacked(rows.q, chunks, block_bytes), tuple(dq.shape[:-2]), region.scores
     # a function that tells only heads apart gets the fewest calls if each stack has one head of many entries
-    is_by_head = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
-    is_by_head &= prod(heads_of_q[:-1]) > 1
-    for_each_stack(add, heads_of_q, chunks[0].k.shape[-3], most, bias_sums, threads, captured_of(region), is_by_head)
+    only_entries = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
+    only_entries &= prod(heads_of_q[:-1]) > 1
+    G, captured = chunks[0].k.shape[-3], captured_of(region)
+    for_each_stack(add, heads_of_q, G, most, bias_sums, threads, captured=captured, only_entries=only_entries)
     return dq
 
 
@@ -60,17 +61,18 @@ def for_each_stack(
     most: int,
     bias_sums: Array | None,
     threads: int,
+    *,
     captured: CapturedSums | None = None,
-    is_by_head: bool = False,
+    only_entries: bool = False,
 ) -> None:
     """Call `add` for stacks of at most `most` of the heads `(*B, H)`, in a fixed order where they add to the same.
 
     It gets the index of the query heads, that of their key heads, which are all different, the `(*, t, s)` sums of
-    their bias, and the buffers of its thread. If `is_by_head`, a stack has only one head of each batch entry.
+    their bias, and the buffers of its thread. With `only_entries`, a stack has one head of several batch entries.
     """
     *batch, H = heads
-    shared, cuts = H // n_kv_heads, stack_cuts((*batch, 1 if is_by_head else n_kv_heads), most)
-    if is_by_head:
+    shared, cuts = H // n_kv_heads, stack_cuts((*batch, 1 if only_entries else n_kv_heads), most)
+    if only_entries:
         cuts[-1] = list(range(n_kv_heads))
     differs = [n > 1 for n in (heads if bias_sums is None else bias_sums.shape[:-2])]  # along each axis
     is_alone = all(is_own or n == 1 for is_own, n in zip(differs, heads, strict=True))

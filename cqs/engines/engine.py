@@ -92,11 +92,11 @@ class LocalEngine:
             self._one_by_one(plan, worker, accept, tasks, threads)
             return
         in_flight = max(setting.in_flight, setting.in_flight * threads // setting.threads)  # more than planned for
-        with compute_threads() as of_kernels:
+        with compute_threads() as of_kernels, borrowing_from(None):  # this may run inside a task of another call
             of_kernels.reserve(threads)
             for n_tasks, at_once in stages(len(tasks), threads, in_flight, setting.most_sharing):
                 team = threads // at_once
-                lender = of_kernels.lender(most=min(at_once - 1, _HELPING_TEAMS) * team)
+                lender = of_kernels.lender(most_borrowed=min(at_once - 1, _HELPING_TEAMS) * team)
                 self._in_teams(plan, worker, accept, tasks[:n_tasks], at_once, team, lender)
                 tasks = tasks[n_tasks:]
 
@@ -113,10 +113,14 @@ class LocalEngine:
         may_need_help = tasks[-2 * n_teams :]  # `turns` lets no team finish while an earlier task runs
         n_left = count(len(tasks) - 1, -1)
 
+        def run(i: int) -> TaskResult:
+            with borrowing_from(lender if i >= may_need_help[0] else None):
+                return worker.run(plan.task(i), team)
+
         def work(i: int, _: object) -> None:
             try:
-                with stopped_by(stop), borrowing_from(lender if i >= may_need_help[0] else None):
-                    turns.add(worker.run(plan.task(i), team))
+                with stopped_by(stop):
+                    turns.add(run(i))
                 if next(n_left) < n_teams:
                     lender.lend(team)
             except BaseException:
@@ -133,7 +137,7 @@ class LocalEngine:
     @staticmethod
     def _one_by_one(plan: Plan, worker: Worker, accept: Accept, tasks: Sequence[int], threads: int) -> None:
         """Run one task after the other, each on all threads. Inputs that must be read into memory are read ahead."""
-        with compute_threads(), ExitStack() as reading:
+        with compute_threads(), borrowing_from(None), ExitStack() as reading:
             feed: Feed | None = None
             if plan.setting.is_staged:
                 ahead = ReadAhead(worker.source, plan.reads(tasks), plan.footprint.inputs, worker.emit)

@@ -165,6 +165,12 @@ def some_tokens(n: int) -> Integers:
     return np.unique(np.clip(np.concatenate(near), 0, n - 1))
 
 
+def _with_gaps(n: int) -> Integers:
+    """Return `some_tokens`, but not all of a short sequence: a function must not count on consecutive ones."""
+    tokens = some_tokens(n)
+    return np.delete(tokens, 1) if len(tokens) == n > 2 else tokens
+
+
 def _check(
     name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...], calling: Calling, has_vmap: bool
 ) -> None:
@@ -176,7 +182,7 @@ def _check(
     identity = _identity_of(function)
     if (identity, sizes, calling, has_vmap) in _TRIED:
         return
-    (n_entries, n_heads), (queries, keys) = sizes[:2], map(some_tokens, sizes[2:])
+    (n_entries, n_heads), (queries, keys) = sizes[:2], map(_with_gaps, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
     if calling.gives_ints and inverts_truths(lambda zero: answers(calling, zero, zero, *first)):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"

@@ -120,7 +120,8 @@ def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator
 def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:
     """Return the columns that `rows` see in blocks of at most `width` columns, each a list of ranges."""
     find = partial(columns_seen, region, rows)
-    pieces = find() if region.mask.has_edges else region.cached_columns.get(rows, find)  # others are evaluated
+    is_evaluated = not region.mask.has_edges  # pair by pair, which the next head need not repeat
+    pieces = region.cached_columns.get(rows, find) if is_evaluated else find()
     starts = list(accumulate((len(piece) for piece in pieces), initial=0))  # positions in the packed columns
     return [
         [

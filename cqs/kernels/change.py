@@ -4,28 +4,32 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from cqs.scores import Scores
-from cqs.types import Array, Namespace
+from cqs.types import Array, Booleans, Namespace
 
 __all__ = ["Change"]
 
 
 class Change(NamedTuple):
-    """Changes of the scores at `window` in a block, whose rows and columns are these runs of tokens."""
+    """Changes of the scores at `window` in a block, whose rows and columns are these runs of tokens.
+
+    Scores that are `cleared` become 0 first. They are hidden, and may be NaN.
+    """
 
     window: tuple[Any, ...]
     scores: Scores
     queries: Sequence[range]
     keys: Sequence[range]
+    cleared: Booleans | None = None
 
     def apply(self, xp: Namespace, block: Array) -> None:
         """Change a block in place."""
-        part = block[self.window]
+        part = self._part(xp, block)
         self.scores.apply(xp, part, self.queries, self.keys)
         block[self.window] = part  # the array API does not promise a view; NumPy skips this
 
     def apply_for_gradients(self, xp: Namespace, block: Array) -> Callable[[Array], None] | None:
         """Do what `apply` does. For a `score_mod`, return a function that takes a block's gradients back through it."""
-        part = block[self.window]
+        part = self._part(xp, block)
         vjp = self.scores.apply_for_gradients(xp, part, self.queries, self.keys)
         block[self.window] = part
         if vjp is None:
@@ -35,3 +39,9 @@ class Change(NamedTuple):
             gradients[self.window] = vjp(gradients[self.window])
 
         return differentiate
+
+    def _part(self, xp: Namespace, block: Array) -> Array:
+        part = block[self.window]
+        if self.cleared is not None:
+            part[...] = xp.where(xp.asarray(self.cleared, device=part.device), 0.0, part)
+        return part

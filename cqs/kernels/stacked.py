@@ -89,7 +89,7 @@ class _Stacked(Region):
     def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield cap and bias, for all heads at once if possible, and then the calls of a `score_mod`."""
         for whole in super().changes(xp, rows, pieces):
-            if (of_stack := whole.scores.of_stack(xp, self.stack)) is not None:
+            if (of_stack := whole.scores.bias_of_stack(xp, self.stack)) is not None:
                 yield whole._replace(scores=of_stack)
             else:
                 plain = replace(whole.scores, score_mod=None)
@@ -102,7 +102,8 @@ class _Stacked(Region):
     def _calls(self, whole: Change, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield a call of the `score_mod` for each set of heads that it cannot tell apart.
 
-        A function need not answer for keys that none of these heads sees, such as padding.
+        A function need not answer for keys that none of these heads sees, such as padding, nor for the scores of keys
+        that only other heads see.
         """
         function, sizes = replace(whole.scores, softcap=None, bias=None), list(map(len, whole.keys))
         distinct = DistinctHeads(self.stack, function.function_lead)
@@ -113,7 +114,9 @@ class _Stacked(Region):
             if hull := _hull(is_seen[place]):
                 keys = [whole.keys[n][part.start : part.stop] for n, part in in_chunks([hull], sizes)]
                 window = *place, *window_of((0, hull.start), rows, hull)
-                yield Change(window, replace(function.at(head), captured=captured), whole.queries, keys)
+                is_unseen = ~is_seen[place][..., None, hull.start : hull.stop]
+                of_heads = replace(function.at(head), captured=captured)
+                yield Change(window, of_heads, whole.queries, keys, is_unseen if is_unseen.any() else None)
 
     def _pairs(self, rows: range) -> Booleans:
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""

@@ -17,14 +17,14 @@ from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_diagonals
-from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head, uses_entry_and_head
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head, tells_apart
 from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
 __all__ = ["Scores"]
 
 _LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, larger ones change none
-# Scores that a `score_mod` gets at a time. With more, the C library returns the memory of the function's temporary
+# NumPy scores that `apply` gives a `score_mod` at a time. With more, the C library returns the memory of its temporary
 # arrays to the system after each call, and the page faults of the next can take longer than attention.
 _MOST_MODIFIED = 1 << 17
 _HUGE_CAP, _UNCAPPED = 2.0**64, 2.0**32  # a cap above the first changes no digit of scores below the second
@@ -50,7 +50,7 @@ class Scores:
     captured : CapturedSums or None
         Where the backward pass adds the gradients of tensors that `score_mod` captures.
     uses_entry, uses_head : bool
-        Whether `score_mod` may use `b`, and `h`. Short heads that it cannot tell apart share its calls.
+        Whether `score_mod` needs a call for each batch entry, and for each head. Otherwise short ones share calls.
     """
 
     softcap: float | None = None
@@ -113,7 +113,8 @@ class Scores:
         leaves = leaves_of(score_mod)
         captured = CapturedSums(leaves) if leaves else None
         heads = (*problem.batch, problem.n_heads)
-        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *uses_entry_and_head(score_mod))
+        is_apart = (True, True) if score_mod is None else tells_apart(score_mod, like, problem)
+        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart)
 
     @property
     def lead(self) -> tuple[int, ...]:
@@ -144,7 +145,7 @@ class Scores:
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
-    def of_stack(self, xp: Namespace, stack: tuple[int | slice, ...]) -> "Scores | None":
+    def bias_of_stack(self, xp: Namespace, stack: tuple[int | slice, ...]) -> "Scores | None":
         """Return cap and bias for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
         bias = self.bias
         if isinstance(bias, ALiBi):
@@ -169,7 +170,8 @@ class Scores:
     def apply(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
         """Change scaled scores `(..., t, s)` in place. Their rows and columns are runs of tokens, side by side.
 
-        The changes must be the same for all heads, or come from `of_stack`.
+        Cap and bias must be the same for all heads, or come from `bias_of_stack`. A `score_mod` must be that of `at` a
+        head which it cannot tell from the others.
         """
         self._cap_and_add(xp, scores, queries, keys)
         if self.score_mod is None:

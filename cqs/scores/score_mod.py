@@ -1,6 +1,7 @@
 """Functions of scores that callers give, like the `score_mod` of PyTorch's FlexAttention."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
@@ -14,7 +15,7 @@ from array_api_compat import is_cupy_array
 from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_host
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
-from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
+from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -31,7 +32,7 @@ __all__ = [
     "like_scores",
     "made_up",
     "of_head",
-    "uses_entry_and_head",
+    "tells_apart",
 ]
 
 # (scores, batch entry, query head, queries, keys) -> scores
@@ -101,13 +102,32 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
     heads = prod(problem.batch), problem.n_heads
-    n_entries, n_heads = (n if is_used else 1 for n, is_used in zip(heads, uses_entry_and_head(score_mod), strict=True))
+    n_entries, n_heads = (
+        n if is_used else 1 for n, is_used in zip(heads, _uses_entry_and_head(score_mod), strict=True)
+    )
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
     kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors}
     return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))
 
 
-def uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:
+def tells_apart(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> tuple[bool, bool]:
+    """Return whether a checked function needs a call for each batch entry, and whether it needs one for each head.
+
+    Heads that share a call have their rows below each other. A function that fails with repeated queries needs both.
+    """
+    uses = _uses_entry_and_head(score_mod)
+    if all(uses) or problem.n_batch_heads == 1 or is_empty(problem):
+        return True, True
+    queries, keys = np.tile(some_tokens(problem.n_queries), 2)[:, None], some_tokens(problem.n_keys)
+    with suppress(Exception), np.errstate(all="ignore"):
+        answers = np.asarray(on_host(of_head(score_mod, 0, 0, *made_up(like, problem, queries, keys))))
+        first, second = np.split(answers, 2)
+        if np.allclose(first, second, rtol=1e-5, atol=1e-6, equal_nan=True):
+            return uses
+    return True, True
+
+
+def _uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:
     """Return whether a function may use its argument `b`, and `h`."""
     return uses_argument(_as_given(score_mod), 1), uses_argument(_as_given(score_mod), 2)
 

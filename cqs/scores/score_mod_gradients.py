@@ -49,7 +49,7 @@ class CapturedSums:
         Gradients so far, for each index into `(*B, H)`, and at `()` those that `gather` has added up. None stands for a
         tensor that was not used.
     head : tuple of int
-        Index of the head that `add` adds to.
+        Index of the head that `add` adds to, which is the first of a stack.
     """
 
     leaves: tuple[Array, ...]
@@ -100,7 +100,7 @@ def added(sums: Sequence[Array | None], gradients: Sequence[Array | None]) -> li
 def with_vjp(
     score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...] = ()
 ) -> tuple[Array, VJP]:
-    """Apply a function of tensors to scores of one head; return the new scores, and its vector-Jacobian product.
+    """Apply a function of tensors to a matrix of scores; return the new scores, and its vector-Jacobian product.
 
     That is a function of the gradient of the new scores. It returns those of the scores and of the `leaves`, tensors
     that `score_mod` captures.
