@@ -21,6 +21,20 @@ class Change(NamedTuple):
     keys: Sequence[range]
     cleared: Booleans | None = None
 
+    def of_seen_keys(self, is_seen: Booleans) -> "Change | None":
+        """Return this step from the first key that any head sees to the last, given which they see, `(*, columns)`."""
+        seen = is_seen.nonzero()[-1]
+        if len(seen) == 0:
+            return None
+        first, last = int(seen.min()), int(seen.max())
+        columns, keys, n_before = slice(first, last + 1), [], 0
+        for run in self.keys:
+            if part := run[max(first - n_before, 0) : max(last + 1 - n_before, 0)]:
+                keys.append(part)
+            n_before += len(run)
+        cleared = None if len(seen) == is_seen[..., columns].size else ~is_seen[..., None, columns]
+        return Change((*self.window, columns), self.scores, self.queries, keys, cleared)
+
     def apply(self, xp: Namespace, block: Array) -> None:
         """Change a block in place."""
         part = self._part(xp, block)

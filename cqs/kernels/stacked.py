@@ -8,7 +8,6 @@ import numpy as np
 
 from cqs.broadcasting import index_before_broadcast
 from cqs.caching import lazy_property
-from cqs.kernels.blocks import in_chunks
 from cqs.kernels.change import Change
 from cqs.kernels.hidden import Hidden, window_of
 from cqs.kernels.region import Region
@@ -105,18 +104,21 @@ class _Stacked(Region):
         A function need not answer for keys that none of these heads sees, such as padding, nor for the scores of keys
         that only other heads see.
         """
-        function, sizes = replace(whole.scores, softcap=None, bias=None), list(map(len, whole.keys))
+        function = replace(whole.scores, softcap=None, bias=None)
         distinct = DistinctHeads(self.stack, function.function_lead)
         captured = function.at(next(distinct.heads())).captured  # one sum for the stack, as one thread computes it
-        is_seen = self.visible(rows, pieces).any(axis=-2) if self.is_masked else np.True_
-        is_seen = np.broadcast_to(is_seen, (*DistinctHeads(self.stack, function.heads).shape, sum(sizes)))
+        is_seen = self._seen_by_heads(rows, pieces, function.heads)
         for head, place in zip(distinct.heads(), distinct.places(), strict=True):
-            if hull := _hull(is_seen[place]):
-                keys = [whole.keys[n][part.start : part.stop] for n, part in in_chunks([hull], sizes)]
-                window = *place, *window_of((0, hull.start), rows, hull)
-                is_unseen = ~is_seen[place][..., None, hull.start : hull.stop]
-                of_heads = replace(function.at(head), captured=captured)
-                yield Change(window, of_heads, whole.queries, keys, is_unseen if is_unseen.any() else None)
+            of_heads = function.at(head) if captured is None else replace(function.at(head), captured=captured)
+            call = Change((*place, ...), of_heads, whole.queries, whole.keys)
+            if (step := call if is_seen is None else call.of_seen_keys(is_seen[place])) is not None:
+                yield step
+
+    def _seen_by_heads(self, rows: range, pieces: Sequence[range], heads: tuple[int, ...]) -> Booleans | None:
+        """Return which columns of a block each head of the stack sees, `(*, columns)`; None if all see all."""
+        if not self.is_masked or (is_seen := np.asarray(self.visible(rows, pieces).any(axis=-2))).all():
+            return None
+        return np.broadcast_to(is_seen, (*DistinctHeads(self.stack, heads).shape, is_seen.shape[-1]))
 
     def _pairs(self, rows: range) -> Booleans:
         """Return which of all columns the rows see, `(*, rows, columns)`. The last answer is kept."""
@@ -128,9 +130,3 @@ class _Stacked(Region):
     @lazy_property
     def _last(self) -> dict[range, Booleans]:
         return {}
-
-
-def _hull(is_seen: Booleans) -> range:
-    """Return the columns from the first that any head sees to the last, given `(*, columns)`."""
-    columns = np.flatnonzero(is_seen.any(axis=tuple(range(is_seen.ndim - 1))))
-    return range(columns[0], columns[-1] + 1) if len(columns) else range(0)

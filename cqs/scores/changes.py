@@ -17,7 +17,7 @@ from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_diagonals
-from cqs.scores.score_mod import ScoreMod, checked_score_mod, leaves_of, of_head, tells_apart
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart
 from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
@@ -177,12 +177,14 @@ class Scores:
         if self.score_mod is None:
             return
         *heads, t, s = scores.shape
-        most_rows = max(_MOST_MODIFIED // max(math.prod(heads) * s, 1) if is_numpy(xp) else t, 1)
+        is_cut = is_numpy(xp) and not is_by_pair(self.score_mod)  # `torch.vmap` takes long for each call
+        most_rows = max(_MOST_MODIFIED // max(math.prod(heads) * s, 1) if is_cut else t, 1)
         for first in range(0, t, most_rows):
             rows = slice(first, min(first + most_rows, t))
             part, (q_idx, k_idx) = scores[..., rows, :], _indices(xp, scores, queries, keys)  # a call may change them
             new = self.score_mod(*_as_matrix(xp, part, q_idx[rows, :]), k_idx)  # type: ignore[call-arg, misc]
-            scores[..., rows, :] = xp.reshape(xp.astype(new, scores.dtype, copy=False), part.shape)
+            new = new if new.dtype == scores.dtype else xp.astype(new, scores.dtype)
+            scores[..., rows, :] = xp.reshape(new, part.shape) if heads else new
 
     def apply_for_gradients(
         self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]
@@ -248,7 +250,7 @@ def _as_matrix(xp: Namespace, scores: Array, q_idx: Array) -> tuple[Array, Array
     """Return the rows of all heads below each other, and their token numbers."""
     *heads, t, s = scores.shape
     n = math.prod(heads)
-    return xp.reshape(scores, (n * t, s)), q_idx if n == 1 else xp.concat([q_idx] * n)
+    return xp.reshape(scores, (n * t, s)) if heads else scores, q_idx if n == 1 else xp.concat([q_idx] * n)
 
 
 def _capped(xp: Namespace, scores: Array, cap: float) -> Array:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from math import prod
@@ -27,6 +28,7 @@ __all__ = [
     "OfTensors",
     "ScoreMod",
     "checked_score_mod",
+    "is_by_pair",
     "is_empty",
     "leaves_of",
     "like_scores",
@@ -205,6 +207,12 @@ class OfTensors:
         with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
             new: Array = self.calling.answer(self.function, (scores, *indices))
         return new if is_tensor(scores) else like_scores(new, scores)
+
+
+def is_by_pair(score_mod: Any) -> bool:
+    """Whether a checked `score_mod`, or a `partial` of `of_head` with it, is called by `torch.vmap`."""
+    function = score_mod.args[0] if isinstance(score_mod, partial) and score_mod.func is of_head else score_mod
+    return isinstance(function, OfTensors) and function.calling.is_by_pair
 
 
 def like_scores(tensor: Array, scores: Array) -> Array:
