@@ -39,13 +39,13 @@ class Change(NamedTuple):
         """Change a block in place."""
         part = self._part(xp, block)
         self.scores.apply(xp, part, self.queries, self.keys)
-        block[self.window] = part  # the array API does not promise a view; NumPy skips this
+        self._put(block, part)
 
     def apply_for_gradients(self, xp: Namespace, block: Array) -> Callable[[Array], None] | None:
         """Do what `apply` does. For a `score_mod`, return a function that takes a block's gradients back through it."""
         part = self._part(xp, block)
         vjp = self.scores.apply_for_gradients(xp, part, self.queries, self.keys)
-        block[self.window] = part
+        self._put(block, part)
         if vjp is None:
             return None
 
@@ -55,7 +55,11 @@ class Change(NamedTuple):
         return differentiate
 
     def _part(self, xp: Namespace, block: Array) -> Array:
-        part = block[self.window]
+        part = block if self.window == (...,) else block[self.window]
         if self.cleared is not None:
             part[...] = xp.where(xp.asarray(self.cleared, device=part.device), 0.0, part)
         return part
+
+    def _put(self, block: Array, part: Array) -> None:
+        if part is not block:  # the array API does not promise a view
+            block[self.window] = part
