@@ -166,7 +166,7 @@ def some_tokens(n: int) -> Integers:
 
 
 def _with_gaps(n: int) -> Integers:
-    """Return `some_tokens`, but not all of a short sequence: a function must not count on consecutive ones."""
+    """Return `some_tokens`, but not all of a short sequence: a `score_mod` must not count on consecutive ones."""
     tokens = some_tokens(n)
     return np.delete(tokens, 1) if len(tokens) == n > 2 else tokens
 
@@ -182,7 +182,8 @@ def _check(
     identity = _identity_of(function)
     if (identity, sizes, calling, has_vmap) in _TRIED:
         return
-    (n_entries, n_heads), (queries, keys) = sizes[:2], map(_with_gaps, sizes[2:])
+    n_entries, n_heads = sizes[:2]
+    queries, keys = map(_with_gaps if name == "score_mod" else some_tokens, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
     if calling.gives_ints and inverts_truths(lambda zero: answers(calling, zero, zero, *first)):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
