@@ -116,6 +116,7 @@ def checked_calling(
     *,
     may_be_of_pairs: bool = True,
     returns_tensors: bool = False,
+    needs_gaps: bool = False,
 ) -> Calling:
     """Return a way of calling in which a function passes some checks: `calling`, or else one for each pair.
 
@@ -137,6 +138,8 @@ def checked_calling(
         Whether it may be called for each pair.
     returns_tensors : bool
         Whether the function returns tensors even for arrays. Else it only gets tensors if it fails with arrays.
+    needs_gaps : bool
+        Whether even short sequences are tried with a gap in their tokens.
 
     Raises
     ------
@@ -145,14 +148,15 @@ def checked_calling(
         it uses `~` on comparisons of whole numbers.
     """
     has_vmap = may_be_of_pairs and "torch" in sys.modules
+    check = partial(_check, name, function, answers, sizes, _with_gaps if needs_gaps else some_tokens)
     try:
-        _check(name, function, answers, sizes, calling, has_vmap and (calling.gives_tensors or returns_tensors))
+        check(calling, has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
         if not has_vmap or "unhashable" in str(error):
             raise
         for other in (other for other in calling.by_pair.and_later() if other is not calling):
             with suppress(Exception):
-                _check(name, function, answers, sizes, other, has_vmap=False)
+                check(other, has_vmap=False)
                 return other
         raise
     return calling
@@ -166,14 +170,15 @@ def some_tokens(n: int) -> Integers:
 
 
 def _with_gaps(n: int) -> Integers:
-    """Return `some_tokens`, but not all of a short sequence: a `score_mod` must not count on consecutive ones."""
+    """Return `some_tokens`, but not all of a short sequence: a function must not count on consecutive ones."""
     tokens = some_tokens(n)
     return np.delete(tokens, 1) if len(tokens) == n > 2 else tokens
 
 
 def _check(
-    name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...], calling: Calling, has_vmap: bool
-) -> None:
+    name: str, function: Callable[..., Any], answers: Answers, sizes: tuple[int, ...],
+    tokens_of: Callable[[int], Integers], calling: Calling, has_vmap: bool,
+) -> None:  # fmt: skip
     """Check a function in one way of calling; see `checked_calling`.
 
     It is not tried again if only arrays that it uses are others than before, as in each training step, unless they
@@ -183,7 +188,7 @@ def _check(
     if (identity, sizes, calling, has_vmap) in _TRIED:
         return
     n_entries, n_heads = sizes[:2]
-    queries, keys = map(_with_gaps if name == "score_mod" else some_tokens, sizes[2:])
+    queries, keys = map(tokens_of, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
     if calling.gives_ints and inverts_truths(lambda zero: answers(calling, zero, zero, *first)):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"

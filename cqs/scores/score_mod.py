@@ -103,12 +103,10 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     returns_tensors = is_tensor(like if calling.gives_tensors else new)
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
-    heads = prod(problem.batch), problem.n_heads
-    n_entries, n_heads = (
-        n if is_used else 1 for n, is_used in zip(heads, _uses_entry_and_head(score_mod), strict=True)
-    )
+    uses_entry, uses_head = _uses_entry_and_head(score_mod)
+    n_entries, n_heads = prod(problem.batch) if uses_entry else 1, problem.n_heads if uses_head else 1
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
-    kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors}
+    kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors, "needs_gaps": True}
     return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))
 
 
