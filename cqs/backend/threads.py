@@ -138,7 +138,7 @@ class Threads:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pools: list[ThreadPoolExecutor] = []  # the last one is in use; the others were too small
-        self._size = 0  # threads in the last pool
+        self._size = 0  # threads that the last pool is for
         self._spare: list[Workspace] = []
         self.n_users = 0
         self.has_failed = False
@@ -205,7 +205,8 @@ class Threads:
         with self._lock:
             if self._size < n_threads:
                 self._size = n_threads
-                self._pools.append(ThreadPoolExecutor(n_threads, thread_name_prefix="cqs-compute"))
+                n_helpers = max(n_threads - 1, 1)  # the caller is one of the threads
+                self._pools.append(ThreadPoolExecutor(n_helpers, thread_name_prefix="cqs-compute"))
             return self._pools[-1]
 
     def _help(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None], modes: Modes) -> None:
