@@ -5,16 +5,15 @@ tasks and which pairs the mask hides.
 """
 
 import itertools
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
 from math import prod
 from typing import Self
 
 import numpy as np
 
 from cqs.caching import BoundedCache, lazy_property
+from cqs.kernels.axes import Axes
 from cqs.kernels.change import Change
 from cqs.kernels.hidden import Hidden, HiddenPart, hidden_by_pairs, hidden_rectangles, is_scattered, window_of
 from cqs.masks import Coverage, Mask, NoMask
@@ -29,7 +28,7 @@ _MOST_KEPT = 512  # hidden rectangles that are cached, and runs of columns
 
 
 @dataclass(frozen=True)
-class Region:
+class Region(Axes):
     """Rows made of runs of consecutive query tokens, and columns made of runs of consecutive key tokens.
 
     Parameters
@@ -44,8 +43,6 @@ class Region:
         Changes that are made to scores before the mask.
     """
 
-    queries: tuple[range, ...]
-    keys: tuple[range, ...]
     mask: Mask = field(default_factory=NoMask)
     foreign: frozenset[tuple[int, int]] = frozenset()
     scores: Scores | None = None
@@ -60,26 +57,6 @@ class Region:
     def whole(cls, n_queries: int, n_keys: int, mask: Mask | None = None) -> Self:
         """Return the region of a plain call: all queries and all keys, numbered from 0."""
         return cls((range(n_queries),), (range(n_keys),), NoMask() if mask is None else mask)
-
-    @property
-    def n_columns(self) -> int:
-        """The number of keys."""
-        return self._key_ends[-1]
-
-    @property
-    def n_rows(self) -> int:
-        """The number of queries."""
-        return self._query_ends[-1]
-
-    @property
-    def key_hull(self) -> range:
-        """The tokens from the first key to the last."""
-        return range(min((x.start for x in self.keys), default=0), max((x.stop for x in self.keys), default=0))
-
-    def is_within(self, n_queries: int, n_keys: int) -> bool:
-        """Whether sequences of these lengths have all of its tokens."""
-        axes = (self.queries, n_queries), (self.keys, n_keys)
-        return all(0 <= run.start <= run.stop <= n for runs, n in axes for run in runs)
 
     @lazy_property
     def is_masked(self) -> bool:
@@ -114,14 +91,14 @@ class Region:
 
     def hides_from(self, rows: range) -> bool:
         """Whether the mask hides anything that is not foreign from the runs that these rows belong to."""
-        return any(self._is_run_masked(i) for i, _, _ in _overlaps(self.queries, self._query_ends, rows))
+        return any(self._is_run_masked(i) for i, _, _ in self._of_rows(rows))
 
     def is_all_seen(self, rows: range) -> bool:
         """Whether all of these rows are known to see the same columns.
 
         False wherever the mask hides anything from their runs.
         """
-        runs = [i for i, _, _ in _overlaps(self.queries, self._query_ends, rows)]
+        runs = [i for i, _, _ in self._of_rows(rows)]
         is_alike = len(runs) == 1 or self.foreign.isdisjoint(itertools.product(runs, range(len(self.keys))))
         return is_alike and not self.hides_from(rows)
 
@@ -136,33 +113,12 @@ class Region:
         }
         return coverages.pop() if len(coverages) == 1 else Coverage.PARTIAL
 
-    @property
-    def query_tokens(self) -> Integers:
-        """Token numbers of all rows."""
-        return np.concatenate([np.arange(run.start, run.stop, dtype=np.int64) for run in self.queries])
-
-    def tokens_of(self, rows: Integers) -> Integers:
-        """Return the token number of each row."""
-        return rows + self.query_shifts[:, 1][self.runs_of(rows)]
-
-    def runs_of(self, rows: Integers) -> Integers:
-        """Return the index of the run that each row belongs to."""
-        return np.searchsorted(self._query_ends, rows, side="right")
-
-    def query_runs(self, rows: range) -> Iterator[tuple[int, range]]:
-        """Split rows at the ends of runs; yield (index of the run, part) pairs."""
-        return ((number, part) for number, part, _ in _overlaps(self.queries, self._query_ends, rows))
-
-    def key_runs(self, columns: range) -> Iterator[tuple[range, range]]:
-        """Split columns at the ends of runs; yield (part, its token numbers) pairs."""
-        return ((part, tokens) for _, part, tokens in _overlaps(self.keys, self._key_ends, columns))
-
     def seen(self, rows: range, *, may_evaluate: bool = True) -> Iterator[range]:
         """Yield the columns that at least one of the rows sees, as increasing ranges.
 
         They may include a few columns that no row sees; or many, unless the mask may be evaluated pair by pair.
         """
-        runs = list(_overlaps(self.queries, self._query_ends, rows))
+        runs = list(self._of_rows(rows))
         if len(runs) == 1 and not self._is_run_masked(runs[0][0]):
             yield from self._columns_of(runs[0][0])
             return
@@ -210,7 +166,7 @@ class Region:
     def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield the steps of `change`."""
         if self.scores is not None and rows and any(pieces):
-            queries = [tokens for _, _, tokens in _overlaps(self.queries, self._query_ends, rows)]
+            queries = [tokens for _, _, tokens in self._of_rows(rows)]
             yield Change((...,), self.scores, queries, [run for piece in pieces for _, run in self.key_runs(piece)])
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
@@ -294,21 +250,6 @@ class Region:
                 seen[row : row + len(queries), column : column + len(keys)] = self.mask.block(queries, keys)
         return seen
 
-    def rectangles(
-        self, rows: range, pieces: Sequence[range]
-    ) -> Iterator[tuple[int, int, tuple[int, int], range, range]]:
-        """Yield the parts of a block in which tokens are consecutive.
-
-        Each is (run of queries, run of keys, (first row, first column) in the block, query tokens, key tokens).
-        """
-        n_before = 0  # columns of earlier pieces
-        query_runs = list(_overlaps(self.queries, self._query_ends, rows))
-        for piece in pieces:
-            key_runs = list(_overlaps(self.keys, self._key_ends, piece))
-            for (i, row_part, queries), (j, col_part, keys) in itertools.product(query_runs, key_runs):
-                yield i, j, (row_part.start - rows.start, n_before + col_part.start - piece.start), queries, keys
-            n_before += len(piece)
-
     def _hidden_parts(self, rows: range, pieces: tuple[range, ...]) -> list[HiddenPart]:
         """Return the rectangles in which a block is hidden, fully or in part; cached for all heads."""
         return self._cached_parts.get((rows, pieces), lambda: list(self._hide(rows, pieces)))
@@ -339,7 +280,7 @@ class Region:
         runs = np.searchsorted(self._key_ends, keys, side="right")
         starts, sizes = self.key_starts
         keys += (starts + sizes - self._key_ends)[runs]  # from columns to tokens
-        for i, part, queries in _overlaps(self.queries, self._query_ends, rows):
+        for i, part, queries in self._of_rows(rows):
             yield from hidden_by_pairs(self.mask, part.start - rows.start, queries, keys, self.owned[i, runs])
 
     def _columns_of(self, i: int) -> list[range]:
@@ -368,33 +309,3 @@ class Region:
         owned = np.ones((len(self.queries), len(self.keys)), bool)
         owned[tuple(np.array(list(self.foreign), np.int64).reshape(-1, 2).T)] = False
         return owned
-
-    @lazy_property
-    def query_shifts(self) -> Integers:
-        """For each run of queries, the row after its last, and token number minus row number, `(runs, 2)`."""
-        runs = zip(self.queries, self._query_ends, strict=True)
-        return np.array([(end, run.stop - end) for run, end in runs], np.int64)
-
-    @lazy_property
-    def key_starts(self) -> tuple[Integers, Integers]:
-        """First tokens and lengths of the runs of keys."""
-        return np.array([run.start for run in self.keys], np.int64), np.array(list(map(len, self.keys)))
-
-    @lazy_property
-    def _query_ends(self) -> list[int]:
-        return list(accumulate(map(len, self.queries)))
-
-    @lazy_property
-    def _key_ends(self) -> list[int]:
-        return list(accumulate(map(len, self.keys)))
-
-
-def _overlaps(runs: Sequence[range], ends: Sequence[int], part: range) -> Iterator[tuple[int, range, range]]:
-    """Yield (run index, overlap with `part`, tokens of the overlap) for each run, where runs end at `ends`."""
-    for number in range(bisect_right(ends, part.start), len(runs)):
-        first = ends[number] - len(runs[number])
-        if first >= part.stop:
-            return
-        share = range(max(part.start, first), min(part.stop, ends[number]))
-        if share:
-            yield number, share, runs[number][share.start - first : share.stop - first]
