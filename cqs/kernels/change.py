@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from cqs.kernels.axes import Axes
 from cqs.scores import Scores
 from cqs.types import Array, Booleans, Namespace
 
@@ -26,12 +27,8 @@ class Change(NamedTuple):
         seen = is_seen.nonzero()[-1]
         if len(seen) == 0:
             return None
-        first, last = int(seen.min()), int(seen.max())
-        columns, keys, n_before = slice(first, last + 1), [], 0
-        for run in self.keys:
-            if part := run[max(first - n_before, 0) : max(last + 1 - n_before, 0)]:
-                keys.append(part)
-            n_before += len(run)
+        columns = slice(int(seen.min()), int(seen.max()) + 1)
+        keys = [tokens for _, tokens in Axes((), tuple(self.keys)).key_runs(range(columns.start, columns.stop))]
         cleared = None if len(seen) == is_seen[..., columns].size else ~is_seen[..., None, columns]
         return Change((*self.window, columns), self.scores, self.queries, keys, cleared)
 

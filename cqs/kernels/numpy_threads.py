@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from math import prod
 from typing import Self
 
 import numpy as np
@@ -25,14 +26,21 @@ from cqs.kernels.stacked import StackRegions
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
-from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import LEAST_STEP, LEAST_UNITS, UnitShape, joined_keys, numpy_rows, numpy_unit
+from cqs.schedule.call_shape import LEAST_UNITS, CallShape
+from cqs.schedule.scratch import (
+    LEAST_MASKED_ROWS,
+    LEAST_STEP,
+    UnitShape,
+    joined_keys,
+    numpy_rows,
+    numpy_unit,
+)
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.stacks import Stack, stack_cuts
-from cqs.schedule.task import even_cuts
+from cqs.schedule.stacks import Stack, is_short, stack_cuts
+from cqs.schedule.task import even_cuts, head_in_problem
 from cqs.types import Booleans, Floats
 
-__all__ = ["Call", "Unit", "attend", "attend_stacks", "is_blasable"]
+__all__ = ["Call", "Unit", "attend", "attend_stacks", "can_stack", "is_blasable"]
 
 _MOST_KEPT = 512  # blocks of columns that are cached
 
@@ -58,9 +66,23 @@ def attend_stacks(
     q: Floats, chunks: Sequence[KeyChunk], *, scale: float, region: Region, heads: HeadBlock | None, threads: int,
     block_bytes: int,
 ) -> Partial:  # fmt: skip
-    """Compute what `cqs.kernels.attend_per_head` computes, in one call. The heads must be `is_short`."""
-    call = Call.of(q, chunks, scale, region, block_bytes)
-    return replace(call, regions=StackRegions(region, heads)).computed(threads)
+    """Compute what `cqs.kernels.attend_per_head` computes, in one call. See `can_stack`."""
+    regions = StackRegions(region, heads)
+    if prod(region.mask.lead) == 1:
+        region = regions.without_scores(head_in_problem(heads, (0,) * (q.ndim - 3)))
+    return replace(Call.of(q, chunks, scale, region, block_bytes), regions=regions).computed(threads)
+
+
+def can_stack(region: Region, block_bytes: int) -> bool:
+    """Whether `attend_stacks` suits a region.
+
+    Unless they are short, heads with masks of their own are faster in calls of their own. So are batch entries with
+    masks of their own and many rows, whose blocks have to fit these masks.
+    """
+    if is_short(region.n_rows, region.n_columns, block_bytes):
+        return True
+    lead = region.mask.lead
+    return region.n_columns > 0 and prod(lead[-1:] if region.n_rows <= LEAST_MASKED_ROWS else lead) == 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +106,7 @@ class Call:
     region: Region
     result: Partial
     block_bytes: int
-    regions: StackRegions | None = None  # of the units, if `region` differs between heads
+    regions: StackRegions | None = None  # of the units, if mask or scores differ between heads
 
     @classmethod
     def of(cls, q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None, block_bytes: int) -> Self:
@@ -117,6 +139,11 @@ class Call:
         return dtype
 
     @lazy_property
+    def masks_differ(self) -> bool:
+        """Whether batch entries or heads have masks of their own."""
+        return prod(self.region.mask.lead) > 1
+
+    @lazy_property
     def shape(self) -> CallShape:
         """The sizes of the call."""
         return shape_of_call(self.q.shape, self.chunks[0].v.shape, self.sizes, self.dtype.itemsize, self.region)
@@ -126,7 +153,7 @@ class Call:
         """The blocks that the rows are cut into."""
         T = self.q.shape[-2]
         rows = masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes)
-        if self.region.is_masked and self.regions is not None:  # to ask the masks of all heads would take long
+        if self.region.is_masked and self.masks_differ:  # to ask the masks of all heads would take long
             masked_rows = numpy_rows(T, self.shape.widest_bytes, self.block_bytes, 0)
         elif self.region.is_masked:
             middle = range((T - rows) // 2, (T + rows) // 2)
@@ -140,12 +167,15 @@ class Call:
         rows = max(map(len, self.blocks))
         if self.region.mask.query_step:  # the blocks may have fewer rows than the buffers were planned for
             rows = max(rows, numpy_rows(self.q.shape[-2], self.shape.widest_bytes, self.block_bytes, 0))
-        return numpy_unit(self.shape, self.block_bytes, rows)
+        unit = numpy_unit(self.shape, self.block_bytes, rows)
+        if self.masks_differ and not is_short(self.shape.n_queries, self.shape.n_keys, self.block_bytes):
+            return unit._replace(entries=1)  # each skips the keys that it does not see
+        return unit
 
     def columns(self, region: Region, rows: range) -> list[list[range]]:
         """Return the blocks of columns that a block of rows sees; cached for all heads if they are few and alike."""
         find = partial(column_blocks, region, rows, self.largest.columns)
-        return self._columns.get(rows, find) if region is self.region else find()
+        return find() if self.masks_differ else self._columns.get(rows, find)
 
     @lazy_property
     def _columns(self) -> BoundedCache[list[range]]:

@@ -7,7 +7,6 @@ bits, so that batch entries which share a unit do not affect each other.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from math import log
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -43,6 +42,8 @@ class UnitBuffers(NamedTuple):
 _LEAST_SUM = 2.0**-8
 
 _ROWS_A_LOOK = 16  # one row in 16 is checked for small weights
+_FLAT = 64  # columns for each row; from there on, all rows are checked
+_KEYS_A_SUBNORMAL = 16  # keys whose values can be checked in the time that one subnormal weight may cost
 _LOOKED_AT = 1 << 14  # values that are checked at a time
 _SOME_KEYS = 64  # most keys whose values are not finite, that are added at a time
 _FEW_VALUES = 1024  # numbers whose copies are too small to count
@@ -166,11 +167,14 @@ def _exponentiate(scores: Floats, values: Sequence[Floats]) -> None:
     (in float32).
     """
     limits = np.finfo(scores.dtype)
-    looked_at = scores[..., ::_ROWS_A_LOOK, :]
-    n_small = np.count_nonzero(looked_at < log(limits.smallest_normal))
-    has_small = n_small > 0 and n_small > np.count_nonzero(looked_at == -np.inf)
     np.exp(scores, out=scores)
-    if has_small and all(map(_are_alike, values)):
+    *_, n_rows, n_keys = scores.shape
+    step = 1 if n_rows * _FLAT <= n_keys else _ROWS_A_LOOK  # in decoding, each row is of another head
+    looked_at = scores[..., ::step, :]
+    n_small = np.count_nonzero(looked_at < limits.smallest_normal)
+    n_small -= np.count_nonzero(looked_at == 0) if n_small else 0
+    is_worthwhile = n_small * _KEYS_A_SUBNORMAL * n_rows > looked_at.size  # the values have to be checked
+    if is_worthwhile and all(map(_are_alike, values)):
         lift = limits.smallest_normal / limits.eps  # adding it rounds to multiples of the smallest normal number
         scores += lift
         scores -= lift

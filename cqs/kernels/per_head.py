@@ -15,7 +15,6 @@ from cqs.partial import Partial, copy_into
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.stacks import is_short
 from cqs.schedule.task import head_in_problem
 from cqs.types import Array
 
@@ -35,7 +34,8 @@ def attend_per_head(
 ) -> Partial:
     """Call `attend` once if all heads share mask and scores, else for each batch entry or head that has its own.
 
-    The kernels for NumPy arrays compute short heads together even if they differ.
+    The kernels for NumPy arrays compute heads together even if they differ, unless they are long and have
+    masks of their own.
 
     See `cqs.kernels.Attend` for the arguments. `heads` says which heads of the problem q has; by default all of them.
     """
@@ -47,7 +47,7 @@ def attend_per_head(
     if not batch and prod(region.lead[-1:]) == 1:  # the heads of one batch entry share mask and scores
         return run(q, chunks, region=region.at(head_in_problem(heads, ())))
     options = {"threads": threads, "block_bytes": block_bytes}
-    if _is_by_numpy(attend, region) and q.size > 0 and is_short(T, region.n_columns, block_bytes):
+    if _is_by_numpy(attend, region) and q.size > 0 and numpy_threads.can_stack(region, block_bytes):
         return numpy_threads.attend_stacks(q, chunks, scale=scale, region=region, heads=heads, **options)
     if attend is numba.attend and q.size > 0:
         entries = tuple(head_in_problem(heads, b) for b in np.ndindex(*batch))

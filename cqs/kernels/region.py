@@ -84,6 +84,11 @@ class Region(Axes):
             return self
         return replace(self, mask=self.mask.at(index), scores=self.scores and self.scores.at(index))
 
+    def sharing_caches(self, other: "Region") -> Self:
+        """Return this region, after giving it the caches of one that differs from it only in its scores."""
+        vars(self).update({name: getattr(other, name) for name in ("cached_columns", "_cached_parts", "_masked_runs")})
+        return self
+
     @property
     def is_full(self) -> bool:
         """Whether every row sees every column."""

@@ -28,15 +28,28 @@ class StackRegions:
         self._last: tuple[tuple[int, ...], Region] | None = None  # it has cached what its mask hides
 
     def at(self, stack: Stack) -> Region:
-        """Return the region for blocks with an axis for each slice of `stack`. Heads that differ must be `is_short`."""
-        region, stack = self._region, _in_problem(self._heads, stack)
+        """Return the region for blocks with an axis for each slice of `stack`.
+
+        Heads whose masks differ must be `is_short`.
+        """
+        whole, stack = self._region, _in_problem(self._heads, stack)
+        if prod(DistinctHeads(stack, whole.mask.lead).shape) > 1:
+            return _StackedMasks(whole.queries, whole.keys, whole.mask, whole.foreign, whole.scores, stack=stack)
         distinct = DistinctHeads(stack, self._lead)
-        first = next(distinct.heads())
-        if prod(distinct.shape) > 1:
-            return _Stacked(region.queries, region.keys, region.mask, region.foreign, region.scores, stack=stack)
-        key, last = index_before_broadcast(first, self._lead), self._last
+        masked = self.without_scores(first := next(distinct.heads()))
+        if whole.scores is None:
+            return masked
+        if prod(distinct.shape) == 1:
+            return replace(masked, scores=whole.scores.at(first)).sharing_caches(masked)
+        stacked = _StackedScores(whole.queries, whole.keys, masked.mask, whole.foreign, whole.scores, stack=stack)
+        return stacked.sharing_caches(masked)
+
+    def without_scores(self, head: tuple[int, ...]) -> Region:
+        """Return the region with only the mask of a head, which is an index into the `(*B, H)` of the problem."""
+        mask = self._region.mask
+        key, last = index_before_broadcast(head, mask.lead), self._last
         if last is None or last[0] != key:
-            last = self._last = key, region.at(first)
+            last = self._last = key, replace(self._region, scores=None).at(head)
         return last[1]
 
 
@@ -50,40 +63,10 @@ def _in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Stacked(Region):
-    """A region whose blocks have leading axes, along which mask or scores differ. For one thread.
-
-    Masks are evaluated pair by pair, which takes less time for short heads than classifying rectangles.
-    """
+class _StackedScores(Region):
+    """A region whose blocks have leading axes, along which the changes of scores differ."""
 
     stack: Stack  # index into the `(*B, H)` of the problem
-
-    @lazy_property
-    def is_masked(self) -> bool:
-        """Whether a mask may hide anything."""
-        return not self.mask.hides_nothing
-
-    def seen(self, rows: range, *, may_evaluate: bool = True) -> Iterator[range]:
-        """Yield the columns that at least one of the rows sees, in any head."""
-        if not self.is_masked:
-            return super().seen(rows)
-        pairs = self._pairs(rows)
-        is_seen = np.asarray(pairs.any(axis=tuple(range(pairs.ndim - 1))))
-        return iter(runs_around([(0, is_seen)], gap_to_close(len(rows)), few=1))
-
-    def hidden(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:
-        """Yield what is hidden in a block. The arrays broadcast to its scores."""
-        if not self.is_masked:
-            yield from super().hidden(rows, pieces)
-        elif not (visible := self.visible(rows, pieces)).all():
-            yield window_of((0, 0), rows, range(visible.shape[-1])), ~visible
-
-    def visible(self, rows: range, pieces: Sequence[range]) -> Booleans:
-        """Return which scores of a block are visible, as an array that broadcasts to them."""
-        if not self.is_masked:
-            return super().visible(rows, pieces)
-        parts = [self._pairs(rows)[..., piece.start : piece.stop] for piece in pieces]
-        return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
     def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield cap and bias, for all heads at once if possible, and then the calls of a `score_mod`."""
@@ -115,7 +98,45 @@ class _Stacked(Region):
                 yield step
 
     def _seen_by_heads(self, rows: range, pieces: Sequence[range], heads: tuple[int, ...]) -> Booleans | None:
-        """Return which columns of a block each head of the stack sees, `(*, columns)`; None if all see all."""
+        """Return which columns of a block each head of the stack sees, `(*, columns)`; None if all are needed."""
+        return None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _StackedMasks(_StackedScores):
+    """A region whose blocks have leading axes, along which the masks differ, and perhaps the scores. For one thread.
+
+    Masks are evaluated pair by pair, which takes less time for short heads than classifying rectangles.
+    """
+
+    @lazy_property
+    def is_masked(self) -> bool:
+        """Whether a mask may hide anything."""
+        return not self.mask.hides_nothing
+
+    def seen(self, rows: range, *, may_evaluate: bool = True) -> Iterator[range]:
+        """Yield the columns that at least one of the rows sees, in any head."""
+        if not self.is_masked:
+            return super().seen(rows)
+        pairs = self._pairs(rows)
+        is_seen = np.asarray(pairs.any(axis=tuple(range(pairs.ndim - 1))))
+        return iter(runs_around([(0, is_seen)], gap_to_close(len(rows)), few=1))
+
+    def hidden(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:
+        """Yield what is hidden in a block. The arrays broadcast to its scores."""
+        if not self.is_masked:
+            yield from super().hidden(rows, pieces)
+        elif not (visible := self.visible(rows, pieces)).all():
+            yield window_of((0, 0), rows, range(visible.shape[-1])), ~visible
+
+    def visible(self, rows: range, pieces: Sequence[range]) -> Booleans:
+        """Return which scores of a block are visible, as an array that broadcasts to them."""
+        if not self.is_masked:
+            return super().visible(rows, pieces)
+        parts = [self._pairs(rows)[..., piece.start : piece.stop] for piece in pieces]
+        return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
+
+    def _seen_by_heads(self, rows: range, pieces: Sequence[range], heads: tuple[int, ...]) -> Booleans | None:
         if not self.is_masked or (is_seen := np.asarray(self.visible(rows, pieces).any(axis=-2))).all():
             return None
         return np.broadcast_to(is_seen, (*DistinctHeads(self.stack, heads).shape, is_seen.shape[-1]))

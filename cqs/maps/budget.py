@@ -5,7 +5,7 @@ from math import prod
 from typing import NamedTuple, Self
 
 from cqs.maps.bins import Bins
-from cqs.maps.kernel import BINS_AT_ONCE, most_together
+from cqs.maps.kernel import BINS_AT_ONCE, map_block, most_together
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import blockwise_block, mask_bytes
@@ -128,5 +128,6 @@ class MapCandidate(PassCandidate):
         tokens = max((rows + columns) * D, min(2 * together, call.n_heads * (call.n_queries + call.n_keys) * D))
         n_bytes = ((_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 4 * tokens) * a
         n_bytes += 3 * max(call.n_queries, min(together, call.n_heads * call.n_queries)) * a  # copies of lse
-        n_bytes += 4 * BINS_AT_ONCE * max(rows, columns) * a
+        widest = min(map_block(1, D, block_bytes)[1], call.n_keys)
+        n_bytes += 4 * BINS_AT_ONCE * max(rows, widest) * a
         return n_bytes + mask_bytes(call, rows) + _MASK_BLOCKS * pairs * call.is_masked

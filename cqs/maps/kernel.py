@@ -18,7 +18,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Integers, Namespace
 
-__all__ = ["BINS_AT_ONCE", "Sums", "most_together", "sum_weights"]
+__all__ = ["BINS_AT_ONCE", "Sums", "map_block", "most_together", "sum_weights"]
 
 Sums = npt.NDArray[np.float64]
 
@@ -28,6 +28,16 @@ BINS_AT_ONCE = 32  # summed by one matrix product, which takes as many multiplic
 def most_together(block_bytes: int) -> int:
     """Return the most numbers in the scores, the queries or the keys of several heads that share a call."""
     return block_bytes // 8
+
+
+def map_block(n_rows: int, width: int, block_bytes: int) -> tuple[int, int]:
+    """Return the most rows and columns of a head in a block. With few rows, more columns share the time for Python.
+
+    >>> map_block(4096, 64, BLOCK_BYTES), map_block(1, 64, BLOCK_BYTES)
+    ((512, 1024), (512, 4096))
+    """
+    rows, columns = blockwise_block(block_bytes)
+    return rows, max(columns, min(most_together(block_bytes) // max(n_rows, width, 1), 4 * columns))
 
 
 def sum_weights(
@@ -48,30 +58,32 @@ def sum_weights(
 
     Parameters
     ----------
-    q, lse : array, `(*, t, D)` and `(*, t)`
+    q, lse : array, `(*, h, t, D)` and `(*, h, t)`
         Queries, and their log-sum-exps over all keys that they see. Leading axes are those of a stack of heads.
-    keys : sequence of array, `(*, s, D)`
-        Keys, side by side.
+    keys : sequence of array, `(*, g, s, D)`
+        Keys, side by side. Each of the g heads serves h / g heads of the queries.
     bins : two of int64, `(t,)` and `(s,)`
         Row of `sums` for each query, and column for each key. They do not decrease.
-    sums : float64, `(*, r, c)`
+    sums : float64, `(*, h, r, c)`
         Accumulator, which is changed in place.
     scale, region, dtype, block_bytes, space
         See `cqs.backward.differentiate`. O(t s D) operations.
-    rest : array, `(*, t, 1)`, optional
+    rest : array, `(*, h, t, 1)`, optional
         Rounding errors of the log-sum-exps.
     """
     xp = namespace_of(q=q)
     for_q, for_scores = split_scale(scale)
-    of_rows, most = unseeing(xp, lse), blockwise_block(block_bytes)
+    of_rows, most = unseeing(xp, lse), map_block(q.shape[-2], q.shape[-1], block_bytes)
     arrays = Blocks(xp, space or Workspace())
     for block in arrays.rows(region, range(q.shape[-2]), most[0]):
         raise_if_stopped()
         window = slice(block.start, block.stop)
         scaled, block_lse = arrays.converted(q[..., window, :], dtype) * for_q, of_rows[..., window, None]
+        (*batch, h, t, D), g = scaled.shape, keys[0].shape[-3]
+        of_key_heads = xp.reshape(scaled, (*batch, g, h // g * t, D))
         for pieces in column_blocks(region, block, most[1]):
             k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[-2] for x in keys]), dtype)
-            scores = arrays.product("scores", scaled, k.mT)
+            scores = xp.reshape(arrays.product("scores", of_key_heads, k.mT), (*batch, h, t, k.shape[-2]))
             if for_scores != 1:
                 scores *= for_scores
             region.change(xp, scores, block, pieces)

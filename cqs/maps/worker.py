@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import product
 from math import prod
 from typing import Self
 
@@ -16,11 +15,12 @@ from cqs.kernel_events import kernel_events
 from cqs.kernels import Region
 from cqs.kernels.stacked import StackRegions
 from cqs.maps.bins import Bins, distinct
-from cqs.maps.kernel import Sums, most_together, sum_weights
+from cqs.maps.kernel import Sums, map_block, most_together, sum_weights
 from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
-from cqs.schedule.stacks import Stack, is_short, stack_cuts
+from cqs.schedule.call_shape import SHARED_FLOPS, effort, heads_for_threads
+from cqs.schedule.stacks import Stack, grouped_stacks, is_short
 from cqs.scores import Scores
 from cqs.sources import Input
 from cqs.sources.excerpts import keys_of_task, rows_of_task
@@ -148,35 +148,30 @@ class MapWorker:
 
         def work(stack: Stack, space: Workspace) -> None:
             (*b, heads), index = stack, (*stack, ...)
+            assert isinstance(heads, slice)
+            of_keys = (*b, slice(heads.start // shared, -(-heads.stop // shared)), ...)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
-                    q[index], lse[index][..., 0], [_keys_of(x[(*b, ...)], heads, shared) for x in keys],
+                    q[index], lse[index][..., 0], [x[of_keys] for x in keys],
                     (of_tokens[0], of_tokens[1]), sums[index], scale=p.scale, region=regions.at(stack),
                     dtype=dtype, block_bytes=self.grain.block_bytes, space=space,
                     rest=None if rest is None else rest[index],
                 )  # fmt: skip
 
         with compute_threads() as pool:
-            pool.share(_stacks(sums.shape[:-2], p.width, region, self.grain.block_bytes), work, threads)
+            pool.share(_stacks(sums.shape[:-2], shared, p.width, region, self.grain.block_bytes), work, threads)
 
 
-def _stacks(shape: tuple[int, ...], width: int, region: Region, block_bytes: int) -> list[Stack]:
-    """Cut the heads `(*B, H)` into stacks."""
-    numbers = max(region.n_rows, width, 1) * max(region.n_columns, width, 1)
-    most = most_together(block_bytes) // numbers
-    if not region.is_shared and not is_short(region.n_rows, region.n_columns, block_bytes):
-        most = min(most, shape[-1] if prod(region.lead[-1:]) == 1 else 1)  # only heads that are alike
-    return list(product(*stack_cuts(shape, max(most, 1))))
-
-
-def _keys_of(keys: Array, index: int | slice, shared: int) -> Array:
-    """Return the keys of some query heads, `(..., heads, s, D)`, or `(..., s, D)` for a single one."""
-    if isinstance(index, int):
-        return keys[..., index // shared, :, :]
-    heads = range(index.start, index.stop)
-    xp, first = namespace_of(k=keys), heads.start // shared
-    keys = keys[..., first : heads[-1] // shared + 1, :, :]  # NumPy's `take` copies all that is not contiguous
-    return xp.take(keys, xp.asarray([h // shared - first for h in heads], device=keys.device), axis=keys.ndim - 3)
+def _stacks(shape: tuple[int, ...], shared: int, width: int, region: Region, block_bytes: int) -> list[Stack]:
+    """Cut the heads `(*B, H)` into stacks: of whole key heads, or of some of the query heads that share one."""
+    (*batch, H), T, S = shape, max(region.n_rows, 1), max(region.n_columns, 1)
+    numbers, columns = most_together(block_bytes), min(map_block(T, width, block_bytes)[1], S)
+    most = min(numbers // (T * max(columns, width)), max(numbers // (columns * max(width, 1)), 1) * shared)
+    if effort(prod(shape) // shared, shared * T, S, width) > SHARED_FLOPS:
+        most = min(most, heads_for_threads(prod(shape), T, shared))
+    if prod(lead := region.mask.lead) > 1 and not is_short(T, S, block_bytes):
+        most = min(most, H if lead[-1] == 1 else 1)  # only heads with the same mask
+    return list(grouped_stacks((*batch, H // shared, shared), max(most, 1)))
 
 
 def _tokens(groups: Sequence[Group]) -> Integers:

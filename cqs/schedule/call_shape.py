@@ -8,15 +8,24 @@ from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
 
-__all__ = ["LEAST_ROWS", "SHARED_FLOPS", "CallShape", "effort", "may_scatter"]
+__all__ = ["LEAST_ROWS", "LEAST_UNITS", "SHARED_FLOPS", "CallShape", "effort", "heads_for_threads", "may_scatter"]
 
 SHARED_FLOPS = 50_000_000  # least work for another thread, less than a millisecond
+LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
 LEAST_ROWS = 16  # queries per key head for which reading the keys takes as long as computing
 
 
 def effort(kv_heads: int, rows: int, n_keys: int, width: int) -> int:
     """Return the FLOPs for `rows` rows of each key head, but at least the equivalent of reading the keys."""
     return 2 * kv_heads * max(rows, LEAST_ROWS) * n_keys * width
+
+
+def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
+    """Return the most heads to compute together if threads share so many blocks of rows, counted over all heads.
+
+    Several remain for the threads, unless few rows would then read the same keys several times.
+    """
+    return max(n_blocks // LEAST_UNITS, min(LEAST_ROWS // rows, shared), 1)
 
 
 def may_scatter(mask: Mask) -> bool:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from cqs.masks.mask import MOST_PAIRS, Mask
 from cqs.masks.runs import gap_to_close
 from cqs.masks.spans import FEW_SPANS
-from cqs.schedule.call_shape import CallShape
+from cqs.schedule.call_shape import CallShape, heads_for_threads
 from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import largest_cut
@@ -16,9 +16,9 @@ __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_SHARES",
     "BACKWARD_TABLES",
+    "LEAST_MASKED_ROWS",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
-    "LEAST_UNITS",
     "LINE_BYTES",
     "LONGEST_VECTOR",
     "MERGE_BLOCK",
@@ -49,10 +49,9 @@ __all__ = [
     "shared_table_bytes",
 ]
 
-MOST_BLOCK_ROWS, _MOST_COLUMNS, _LEAST_MASKED_ROWS = 512, 4096, 128
+MOST_BLOCK_ROWS, _MOST_COLUMNS, LEAST_MASKED_ROWS = 512, 4096, 128
 LEAST_STEP = 64  # rows; smaller blocks of a block-sparse mask are computed together if each costs some time
-LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
-_LEAST_ITEMS = 32  # the same for the compiled kernel, which is as fast with small blocks
+_LEAST_ITEMS = 32  # as `LEAST_UNITS`, for the compiled kernel, which is as fast with small blocks
 _ROWS_IN_ALL, _COLUMNS_IN_ALL = 1024, 4096  # rows that are allowed, and most rows or columns, over all heads of a unit
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
@@ -104,7 +103,7 @@ def numpy_rows(n_queries: int, widest_bytes: int, block_bytes: int, n_seen: int 
     area, most_tokens = block_bytes // 4, max(block_bytes // widest_bytes, 16)
     rows = min(MOST_BLOCK_ROWS, isqrt(area // 2), most_tokens, n_queries)
     if n_seen is not None:
-        rows = min(rows, max(min(n_queries // 16, n_seen // 4), _LEAST_MASKED_ROWS))
+        rows = min(rows, max(min(n_queries // 16, n_seen // 4), LEAST_MASKED_ROWS))
     return rows
 
 
@@ -222,10 +221,11 @@ def numpy_unit(call: CallShape, block_bytes: int, rows: int) -> UnitShape:
     most_tokens = max(block_bytes // call.widest_bytes, 16)
     columns = min(block_bytes // 4 // rows, _MOST_COLUMNS, most_tokens)
     columns = min(columns, call.n_keys) if call.is_masked else largest_cut(call.n_keys, columns)
-    heads = min(block_bytes // 4 // (rows * columns), block_bytes // (max(rows, columns) * call.widest_bytes))
-    heads = min(heads, _rows_in_all(most_tokens) // rows, _COLUMNS_IN_ALL // max(rows, columns))
+    tokens = min(block_bytes // call.widest_bytes, _COLUMNS_IN_ALL)  # most queries, or keys, of all heads
+    heads = min(block_bytes // 4 // (rows * columns), min(tokens, _rows_in_all(most_tokens)) // rows)
+    heads = min(heads, tokens // columns * call.shared)  # query heads that share keys read them once
     if call.is_shared:
-        heads = min(heads, call.n_heads * call.n_queries // rows // LEAST_UNITS)
+        heads = min(heads, heads_for_threads(call.n_heads * call.n_queries // rows, rows, call.shared))
     heads = max(heads, 1)
     kv_heads = largest_cut(call.kv_heads, max(heads // call.shared, 1))
     entries = max(min(heads // (call.kv_heads * call.shared), call.batch), 1)
@@ -293,7 +293,7 @@ class _Limits(NamedTuple):
     def of(cls, call: CallShape, block_bytes: int) -> "_Limits":
         most_tokens = max(block_bytes // call.widest_bytes, 16)
         rows = numpy_rows(call.n_queries, call.widest_bytes, block_bytes)
-        least_rows = min(_LEAST_MASKED_ROWS, rows) if call.is_masked else rows
+        least_rows = min(LEAST_MASKED_ROWS, rows) if call.is_masked else rows
         tallest = [largest_cut(n, least_rows) for n in (call.n_queries, max(call.n_queries - 1, 1))]
         widest = block_bytes // 4 // (1 if call.is_bundled else min(tallest))
         columns = min(widest, _MOST_COLUMNS, most_tokens, call.n_keys)

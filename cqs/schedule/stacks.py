@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from cqs.schedule.call_shape import SHARED_FLOPS, CallShape, effort
-from cqs.schedule.scratch import LEAST_UNITS, blockwise_block
+from cqs.schedule.call_shape import LEAST_UNITS, SHARED_FLOPS, CallShape, effort
+from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.task import even_cuts
 
-__all__ = ["BlockSizes", "DistinctHeads", "Stack", "is_short", "stack_cuts", "stack_size"]
+__all__ = ["BlockSizes", "DistinctHeads", "Stack", "grouped_stacks", "is_short", "stack_cuts", "stack_size"]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
@@ -28,6 +28,18 @@ def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
         axes.insert(0, [cut.start if len(cut) == 1 else slice(cut.start, cut.stop) for cut in even_cuts(n, most)])
         most = max(most // max(n, 1), 1)
     return axes
+
+
+def grouped_stacks(shape: Sequence[int], most: int) -> Iterator[Stack]:
+    """Cut `(*B, G, H / G)` as `stack_cuts` does; yield indices into `(*B, H)`, with a slice of heads.
+
+    >>> list(grouped_stacks((2, 3), 2))
+    [(slice(0, 1, None),), (slice(1, 3, None),), (slice(3, 4, None),), (slice(4, 6, None),)]
+    """
+    shared = shape[-1]
+    for *entries, g, r in product(*stack_cuts(shape, most)):
+        kv_heads, of_each = (range(i, i + 1) if isinstance(i, int) else range(i.start, i.stop) for i in (g, r))
+        yield (*entries, slice(kv_heads.start * shared + of_each.start, kv_heads[-1] * shared + of_each.stop))
 
 
 class DistinctHeads:
@@ -50,7 +62,7 @@ class DistinctHeads:
 
 
 def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
-    """Whether heads of this size may be in a stack although their masks or scores differ."""
+    """Whether heads of this size may be in a stack although their masks differ."""
     rows, columns = blockwise_block(block_bytes)
     return 0 < n_queries * n_keys <= rows * rows and max(n_queries, n_keys) <= columns
 

@@ -5,15 +5,15 @@ ones. NumPy can view these as the matrix. The array API has no such view, so oth
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
 from cqs.backend.arrays import is_numpy
 from cqs.scores.biases import ALiBi
-from cqs.types import Array, Floats, Namespace
+from cqs.types import Array, Floats, Integers, Namespace
 
-__all__ = ["add_alibi", "add_diagonals"]
+__all__ = ["add_alibi", "add_alibi_of_tokens", "add_diagonals"]
 
 _SLOPE_BITS, _DISTANCE_BITS = 8, 16  # float32 has 24
 
@@ -38,21 +38,35 @@ def add_alibi(xp: Namespace, scores: Array, bias: ALiBi, queries: range, keys: r
     else:
         rows, columns = xp.arange(t, device=scores.device)[:, None] + first, xp.arange(s, device=scores.device)
         distances = xp.abs(xp.astype(rows, scores.dtype) - xp.astype(columns, scores.dtype))  # (t, s)
+    _add_distances(xp, scores, bias.slopes, distances, max(first + t - 1, s - 1 - first))
+
+
+def add_alibi_of_tokens(scores: Floats, bias: ALiBi, queries: Integers, keys: Integers) -> None:
+    """Do what `add_alibi` does, for NumPy and any tokens `(t, 1)` and `(s,)`. It makes the matrix of distances."""
+    distances = queries + bias.single_offset - keys
+    most = int(np.abs(distances, out=distances).max())
+    distances = distances.astype(scores.dtype)  # frees the integers
+    _add_distances(np, scores, bias.slopes, distances, most)
+
+
+def _add_distances(xp: Namespace, scores: Array, slopes: Iterable[float], distances: Array, most: int) -> None:
+    """Subtract slopes times distances up to `most`, given as a matrix or as its diagonals. They are overwritten."""
 
     def subtract(slopes: Sequence[float], distances: Array) -> None:
         nonlocal scores
         if any(slopes):
-            products = distances * (slopes[0] if len(slopes) == 1 else np.array(slopes, scores.dtype)[:, None])
-            scores -= _toeplitz(products, t, s) if is_numpy(xp) else products
+            of_heads = np.array(slopes, scores.dtype).reshape(-1, *[1] * distances.ndim) if slopes[1:] else slopes[0]
+            products = distances * of_heads
+            scores -= _toeplitz(products, *scores.shape[-2:]) if distances.ndim == 1 else products
 
     # The first bits of slope and distance have an exact product. It comes last, so a large score is rounded only once.
-    step = 2.0 ** (max(first + t - 1, s - 1 - first).bit_length() - _DISTANCE_BITS)
+    step = 2.0 ** (most.bit_length() - _DISTANCE_BITS)
     if step > 1 and scores.dtype == xp.float32:
         coarse = xp.floor(distances / step) * step
         distances -= coarse
-        subtract(tuple(bias.slopes), distances)
+        subtract(tuple(slopes), distances)
         distances = coarse
-    for parts in zip(*map(_split, bias.slopes), strict=True):
+    for parts in zip(*map(_split, slopes), strict=True):
         subtract(parts, distances)
 
 

@@ -16,7 +16,7 @@ from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
-from cqs.scores.by_distance import add_alibi, add_diagonals
+from cqs.scores.by_distance import add_alibi, add_alibi_of_tokens, add_diagonals
 from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart
 from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
@@ -27,6 +27,7 @@ _LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, l
 # NumPy scores that `apply` gives a `score_mod` at a time. With more, the C library returns the memory of its temporary
 # arrays to the system after each call, and the page faults of the next can take longer than attention.
 _MOST_MODIFIED = 1 << 17
+_SMALL_PAIRS = 1 << 13
 _HUGE_CAP, _UNCAPPED = 2.0**64, 2.0**32  # a cap above the first changes no digit of scores below the second
 
 
@@ -50,7 +51,9 @@ class Scores:
     captured : CapturedSums or None
         Where the backward pass adds the gradients of tensors that `score_mod` captures.
     uses_entry, uses_head : bool
-        Whether `score_mod` needs a call for each batch entry, and for each head. Otherwise short ones share calls.
+        Whether `score_mod` needs a call for each batch entry, and for each head. Otherwise they may share calls.
+    is_by_pair : bool
+        Whether `score_mod` is written for one pair, and called by `torch.vmap`.
     """
 
     softcap: float | None = None
@@ -61,6 +64,7 @@ class Scores:
     captured: CapturedSums | None = None
     uses_entry: bool = True
     uses_head: bool = True
+    is_by_pair: bool = False
 
     __reduce__ = reduce_compactly
 
@@ -114,7 +118,7 @@ class Scores:
         captured = CapturedSums(leaves) if leaves else None
         heads = (*problem.batch, problem.n_heads)
         is_apart = (True, True) if score_mod is None else tells_apart(score_mod, like, problem)
-        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart)
+        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, is_by_pair(score_mod))
 
     @property
     def lead(self) -> tuple[int, ...]:
@@ -177,7 +181,7 @@ class Scores:
         if self.score_mod is None:
             return
         *heads, t, s = scores.shape
-        is_cut = is_numpy(xp) and not is_by_pair(self.score_mod)  # `torch.vmap` takes long for each call
+        is_cut = is_numpy(xp) and not self.is_by_pair  # `torch.vmap` takes long for each call
         most_rows = max(_MOST_MODIFIED // max(math.prod(heads) * s, 1) if is_cut else t, 1)
         for first in range(0, t, most_rows):
             rows = slice(first, min(first + most_rows, t))
@@ -212,7 +216,9 @@ class Scores:
     def _cap_and_add(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
         if self.softcap is not None:
             scores[...] = _capped(xp, scores, self.softcap)
-        if self.bias is not None:
+        if isinstance(self.bias, ALiBi) and is_numpy(xp) and _are_small(queries, keys):
+            add_alibi_of_tokens(scores, self.bias, *_indices(xp, scores, queries, keys))
+        elif self.bias is not None:
             for (rows, some_queries), (columns, some_keys) in product(_placed(queries), _placed(keys)):
                 part = scores[..., rows, columns]
                 self._add_bias(xp, part, some_queries, some_keys)
@@ -231,6 +237,12 @@ class Scores:
             columns = slice(keys.start, keys.stop) if S > 1 else slice(None)
             block = xp.asarray(self.bias[..., rows, columns], device=scores.device)
             scores += xp.astype(xp.reshape(block, block.shape[-scores.ndim :]), scores.dtype, copy=False)
+
+
+def _are_small(queries: Sequence[range], keys: Sequence[range]) -> bool:
+    """Whether the runs form several rectangles, for which Python would take longer than adding a bias."""
+    n_rectangles, n_pairs = len(queries) * len(keys), sum(map(len, queries)) * sum(map(len, keys))
+    return n_rectangles > 1 and 0 < n_pairs < n_rectangles * _SMALL_PAIRS
 
 
 def _placed(runs: Sequence[range]) -> Iterator[tuple[slice, range]]:

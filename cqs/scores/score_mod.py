@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from math import prod
@@ -208,9 +207,8 @@ class OfTensors:
 
 
 def is_by_pair(score_mod: Any) -> bool:
-    """Whether a checked `score_mod`, or a `partial` of `of_head` with it, is called by `torch.vmap`."""
-    function = score_mod.args[0] if isinstance(score_mod, partial) and score_mod.func is of_head else score_mod
-    return isinstance(function, OfTensors) and function.calling.is_by_pair
+    """Whether a checked `score_mod` is called by `torch.vmap`."""
+    return isinstance(score_mod, OfTensors) and score_mod.calling.is_by_pair
 
 
 def like_scores(tensor: Array, scores: Array) -> Array:
