@@ -11,6 +11,7 @@ from kernel_calls import arrays_of, strips
 import cqs
 from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.kernels.numpy_threads import Call, attend
+from cqs.kernels.numpy_unit import _exponentiate
 from cqs.masks import NoMask, Ranges
 from cqs.partial import Partial
 from cqs.testing import assert_exact
@@ -109,3 +110,16 @@ def test_a_row_whose_only_weight_underflows_is_not_taken_for_blind(key: int) -> 
     region = Region.whole(3, 500, Ranges([0, 0, key], [500, 0, key + 1]))
     found = attend(q, [KeyChunk(k, k)], scale=1, region=region, block_bytes=2048)
     assert (found.out[0, 1:, 0].tolist(), found.lse[0, 1:].tolist()) == ([0, 1], [-np.inf, -900])
+
+
+@pytest.mark.parametrize(("shape", "rows"), [((4, 1024), slice(3, 4)), ((64, 64), slice(None))])
+@pytest.mark.parametrize(("value", "are_kept"), [(1.0, False), (1e30, True)])
+def test_many_subnormal_weights_become_zero_unless_values_differ_widely(
+    shape: tuple[int, int], rows: slice, value: float, are_kept: bool
+) -> None:
+    weights = np.zeros(shape, np.float32)
+    weights[rows, ::2] = -95
+    with np.errstate(all="ignore"):
+        _exponentiate(weights, [np.full((shape[1], 3), value, np.float32)])
+    assert weights.all() == are_kept
+    assert (weights[:, 1::2] == 1).all()

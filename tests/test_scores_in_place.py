@@ -95,3 +95,19 @@ def test_gradients_call_a_function_once_for_each_block() -> None:
     cqs.attention_backward(x, x, x, x, out, lse, **options)
     assert calls.count(4 * 26) == 13  # a task has 4 groups
     assert 26 not in calls
+
+
+@pytest.mark.parametrize("offset", [5, 3_000_001])
+def test_alibi_of_small_runs_is_added_in_one_step_with_the_same_bits(
+    offset: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queries, keys = [range(9), range(300, 320)], [range(4, 30), range(100, 111), range(400, 440)]
+    changes = Scores(bias=ALiBi(SLOPES, offset))
+    by_runs = np.random.default_rng(0).standard_normal((4, 29, 77), dtype=np.float32)
+    at_once = by_runs.copy()
+    with monkeypatch.context() as patched:
+        patched.setattr("cqs.scores.changes._SMALL_PAIRS", 0)
+        changes.apply(np, by_runs, queries, keys)
+    monkeypatch.delattr("cqs.scores.changes.add_alibi")
+    changes.apply(np, at_once, queries, keys)
+    assert at_once.tobytes() == by_runs.tobytes()
