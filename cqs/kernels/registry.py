@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.errors import OptionError
-from cqs.kernels import blockwise, cudnn, gemm, numpy_threads, reference
+from cqs.kernels import blockwise, cudnn, gemm, narrowing, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba import merging as numba_merging
@@ -48,7 +48,7 @@ class Kernel:
     takes: Callable[[Namespace], bool] = lambda xp: True
     refusal: Callable[[Request], str | None] = lambda request: None
     merge: Merge = merge_into
-    round_into: Callable[[Array, Array], bool] = lambda out, numbers: False
+    round_into: Callable[[Array, Array], bool] = narrowing.round_into
 
 
 # the gemm kernel computes the masks that cuDNN does not support
