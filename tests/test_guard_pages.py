@@ -11,7 +11,7 @@ import pytest
 from ml_dtypes import bfloat16
 
 import cqs
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.backward import numba as backward
 from cqs.kernels.numba import kernel as forward
 from cqs.kernels.numba.modules import compiled, missing

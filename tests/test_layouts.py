@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.masks import SlidingWindow
 from cqs.testing import assert_exact, assert_exact_gradients
 

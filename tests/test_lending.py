@@ -5,6 +5,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
@@ -157,3 +158,17 @@ def test_work_is_done_if_no_thread_can_be_started() -> None:
         Threads().share(range(5), lambda item, _: done.append(item), 1, most=4)
     assert done == list(range(5))
     assert most_borrowed() == 0
+
+
+@pytest.mark.parametrize(("n_calls", "threads"), [(2, 2), (3, 4)])
+def test_calls_at_the_same_time_each_get_their_threads(
+    n_calls: int, threads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.backend.threads.available_cpus", lambda wanted: min(wanted, n_calls * threads))
+    pool, together = Threads(), threading.Barrier(n_calls * threads, timeout=SECONDS)
+    with ThreadPoolExecutor(n_calls) as callers:
+        calls = [
+            callers.submit(pool.share, range(threads), lambda *_: together.wait(), threads) for _ in range(n_calls)
+        ]
+    pool.shutdown()
+    assert [call.exception() for call in calls] == [None] * n_calls

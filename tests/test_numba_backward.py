@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.backward import Gradients, numba
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError

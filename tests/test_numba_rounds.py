@@ -14,7 +14,7 @@ pytest.importorskip("numba")
 
 from numba import int64, void
 
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.compiled.decorators import compiled
 from cqs.kernels.compiled.sharing import next_item

@@ -1,4 +1,4 @@
-"""Thread pools that process a list of independent items, and the buffers that they work in."""
+"""Thread pools that process a list of independent items."""
 
 import os
 import threading
@@ -7,25 +7,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from itertools import accumulate
-from math import prod
 from typing import Any, Generic, TypeVar
-
-import numpy as np
-import numpy.typing as npt
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
 from cqs.backend.interrupts import delayed_interrupts
 from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
-from cqs.machine import WAIT, has_threads
-from cqs.schedule.scratch import LINE_BYTES
+from cqs.backend.workspace import Workspace
+from cqs.machine import WAIT, available_cpus, has_threads
 
 __all__ = [
     "Stopped",
     "Threads",
-    "Workspace",
     "advance",
     "borrowing_from",
     "compute_threads",
@@ -96,42 +90,6 @@ def most_borrowed() -> int:
     return 0 if lender is None else lender.most_borrowed
 
 
-class Workspace:
-    """Named buffers for one thread. Each is allocated on first use, and reallocated only to grow."""
-
-    def __init__(self) -> None:
-        self._buffers: dict[tuple[str, str], npt.NDArray[Any]] = {}
-
-    def buffer(self, name: str, shape: tuple[int, ...], dtype: np.dtype[Any], most: int = 0) -> npt.NDArray[Any]:
-        """Return the buffer `name` in the given shape, without clearing it. It begins at a cache line.
-
-        If it has to be allocated, it gets room for at least `most` elements, so that it need not grow later.
-        """
-        size, key = prod(shape), (name, dtype.str)
-        if key not in self._buffers or self._buffers[key].size < size:
-            self._buffers.pop(key, None)  # free the old buffer before allocating the larger one
-            self._buffers[key] = _aligned(max(size, most), dtype)
-        return self._buffers[key][:size].reshape(shape)
-
-    def buffers(self, name: str, sizes: Sequence[int], dtype: np.dtype[Any]) -> list[npt.NDArray[Any]]:
-        """Return parts of the buffer `name` with these numbers of elements. Each begins at a cache line."""
-        line = LINE_BYTES // dtype.itemsize
-        starts = list(accumulate((-(-size // line) * line for size in sizes), initial=0))
-        whole = self.buffer(name, (starts[-1],), dtype)
-        return [whole[start : start + size] for start, size in zip(starts, sizes, strict=False)]
-
-    def clear(self) -> None:
-        """Free all buffers."""
-        self._buffers.clear()
-
-
-def _aligned(size: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Allocate numbers from the start of a cache line on. NumPy does not, and vectors across two lines are slow."""
-    numbers = np.empty(size + LINE_BYTES // dtype.itemsize, dtype)
-    first = -numbers.ctypes.data % LINE_BYTES // dtype.itemsize
-    return numbers[first : first + size]
-
-
 class Threads:
     """Thread pools, which are started when first needed, and workspaces that are reused."""
 
@@ -139,6 +97,7 @@ class Threads:
         self._lock = threading.Lock()
         self._pools: list[ThreadPoolExecutor] = []  # the last one is in use; the others were too small
         self._size = 0  # threads that the last pool is for
+        self._n_asked: dict[object, int] = {}  # threads of the pool, by each call of `share` that has not returned
         self._spare: list[Workspace] = []
         self.n_users = 0
         self.has_failed = False
@@ -160,6 +119,7 @@ class Threads:
         try:
             if n_helpers > 0:
                 modes = Modes.of_this_thread()
+                self._ask(queue, min(n_threads - 1, n_helpers))
                 with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
                     for n in range(1, n_helpers + 1):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
@@ -179,6 +139,7 @@ class Threads:
                 pass
             raise
         finally:
+            self._n_asked.pop(queue, None)
             if lender is not None:
                 lender.withdraw(helpers)
 
@@ -200,6 +161,13 @@ class Threads:
         self._spare.clear()
         while len(self._pools) > 1:
             self._pools.pop(0).shutdown()
+
+    def _ask(self, call: object, n_helpers: int) -> None:
+        """Grow the pool if calls that run at the same time need more helpers than it has, and there are CPUs left."""
+        self._n_asked[call] = n_helpers
+        asked = self._n_asked.copy()  # in one step, unlike a loop
+        if len(asked) > 1 and (n_threads := sum(asked.values()) + 1) > self._size:
+            self._pool(available_cpus(max(n_threads, 2 * self._size)))  # doubled, since the old pools stay for a while
 
     def _pool(self, n_threads: int) -> ThreadPoolExecutor:
         with self._lock:

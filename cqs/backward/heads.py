@@ -6,7 +6,8 @@ from typing import Protocol
 import numpy as np
 
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
-from cqs.backend.threads import Workspace, compute_threads
+from cqs.backend.threads import compute_threads
+from cqs.backend.workspace import Workspace
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.kernels import KeyChunk, Region
 from cqs.problem import DTYPES, dtype_name

@@ -25,7 +25,8 @@ from math import prod
 from typing import NamedTuple
 
 from cqs.backend.arrays import namespace_of
-from cqs.backend.threads import Workspace, advance, raise_if_stopped
+from cqs.backend.threads import advance, raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.hidden import window_of

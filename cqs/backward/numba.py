@@ -14,7 +14,8 @@ from math import prod
 import numpy as np
 
 from cqs.backend.arrays import plain_arithmetic
-from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.backward.heads import differentiate_heads, rows_of_head
 from cqs.backward.items import BLOCKS, Part, items_of, place_of
 from cqs.backward.kernel import QueryRows, differentiate

@@ -7,7 +7,8 @@ from math import prod
 import numpy as np
 
 from cqs.backend.arrays import namespace_of
-from cqs.backend.threads import Workspace, compute_threads
+from cqs.backend.threads import compute_threads
+from cqs.backend.workspace import Workspace
 from cqs.backward.heads import Differentiate, differentiate_heads, keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled

@@ -12,7 +12,8 @@ from math import prod
 
 import numpy as np
 
-from cqs.backend.threads import Workspace, compute_threads
+from cqs.backend.threads import compute_threads
+from cqs.backend.workspace import Workspace
 from cqs.backward.items import BIAS, BLOCKS, Part, items_of
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, is_supported

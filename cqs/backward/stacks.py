@@ -6,7 +6,8 @@ from math import prod
 from typing import TypeVar
 
 from cqs.backend.arrays import namespace_of, plain_arithmetic
-from cqs.backend.threads import Workspace, compute_threads
+from cqs.backend.threads import compute_threads
+from cqs.backend.workspace import Workspace
 from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.broadcasting import part_of

@@ -15,7 +15,8 @@ from typing import Self
 
 import numpy as np
 
-from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.blocks import column_blocks, in_chunks, row_blocks, shape_of_call, split_scale
 from cqs.kernels.contract import KeyChunk

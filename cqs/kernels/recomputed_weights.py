@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.kernels.blocks import sparse_rows
 from cqs.kernels.hidden import Hidden, hide
 from cqs.kernels.numpy_threads import is_blasable

@@ -7,7 +7,8 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.arrays import namespace_of, on_host
-from cqs.backend.threads import Workspace, advance, raise_if_stopped
+from cqs.backend.threads import advance, raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing

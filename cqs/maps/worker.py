@@ -8,7 +8,8 @@ from typing import Self
 import numpy as np
 
 from cqs.backend.arrays import concat_rows, dtype_of, namespace_of, plain_arithmetic
-from cqs.backend.threads import Workspace, compute_threads
+from cqs.backend.threads import compute_threads
+from cqs.backend.workspace import Workspace
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernel_events import kernel_events

@@ -30,7 +30,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cqs.backend.arrays import namespace_of
-from cqs.backend.threads import Workspace, raise_if_stopped
+from cqs.backend.threads import raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.backward.kernel import add_at, add_to_bias, slopes_of_cap
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
-from cqs.backend.threads import Workspace
+from cqs.backend.workspace import Workspace
 from cqs.backward import BiasShape, GradientResult
 from cqs.backward.heads import keys_of_head
 from cqs.backward.stacks import for_each_stack, most_stacked

@@ -17,7 +17,8 @@ from typing import Self
 import numpy as np
 
 from cqs.backend.blas import single_threaded_blas
-from cqs.backend.threads import Workspace, advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
+from cqs.backend.workspace import Workspace
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import KeyChunk, Request, check_chunks, gathered
