@@ -28,7 +28,8 @@ class Change(NamedTuple):
         if len(seen) == 0:
             return None
         columns = slice(int(seen.min()), int(seen.max()) + 1)
-        keys = [tokens for _, tokens in Axes((), tuple(self.keys)).key_runs(range(columns.start, columns.stop))]
+        axes = Axes(tuple(self.queries), tuple(self.keys))
+        keys = [tokens for _, tokens in axes.key_runs(range(columns.start, columns.stop))]
         cleared = None if len(seen) == is_seen[..., columns].size else ~is_seen[..., None, columns]
         return Change((*self.window, columns), self.scores, self.queries, keys, cleared)
 

@@ -173,10 +173,13 @@ class Call:
             return unit._replace(entries=1)  # each skips the keys that it does not see
         return unit
 
-    def columns(self, region: Region, rows: range) -> list[list[range]]:
+    def columns(self, unit: Unit, region: Region, rows: range) -> list[list[range]]:
         """Return the blocks of columns that a block of rows sees; cached for all heads if they are few and alike."""
         find = partial(column_blocks, region, rows, self.largest.columns)
-        return find() if self.masks_differ else self._columns.get(rows, find)
+        if not self.masks_differ:
+            return self._columns.get(rows, find)
+        is_of_entry = self.largest.entries == self.region.mask.lead[-1] == 1
+        return self._columns.get((str(unit.batch), rows), find) if is_of_entry else find()
 
     @lazy_property
     def _columns(self) -> BoundedCache[list[range]]:
@@ -217,7 +220,7 @@ class Call:
         with np.errstate(all="ignore"):  # overflow is expected, and detected in the sums
             for rows in unit.blocks:
                 q, out, lse, rest = (x[..., rows.start : rows.stop, :] for x in arrays)
-                if blocks := self.columns(region, rows):
+                if blocks := self.columns(unit, region, rows):
                     load = _BlockLoader(self, region, rows, keys, self._scaled(q, work), blocks, work)
                     self._attend(load, out, lse, rest)
                 else:  # no row sees any column
@@ -314,9 +317,11 @@ class _BlockLoader:
         pieces, (*batch, g, r, t, D), call = self.blocks[n], self.q.shape, self.call
         shape = *batch, g, r * t, sum(map(len, pieces))
         scores = self.work.buffer("scores", shape, self.q.dtype, call.most_rows * call.largest.columns)
-        q, first = self.q.reshape(*batch, g, r * t, D), 0
+        # a single query keeps a product of its own, as in the formula: BLAS sums it with half the error of a matrix's
+        rows = (*batch, g, r, 1) if t == 1 else (*batch, g, 1, r * t)
+        q, products, first = self.q.reshape(*rows, D), scores.reshape(*rows, -1), 0
         for k in self.keys.take("k", pieces):
-            np.matmul(q, k.mT, out=scores[..., first : first + k.shape[-2]])
+            np.matmul(q, k.mT[..., None, :, :], out=products[..., first : first + k.shape[-2]])
             first += k.shape[-2]
         for_scores = split_scale(call.scale)[1]
         if for_scores != 1:

@@ -34,8 +34,7 @@ def attend_per_head(
 ) -> Partial:
     """Call `attend` once if all heads share mask and scores, else for each batch entry or head that has its own.
 
-    The kernels for NumPy arrays compute heads together even if they differ, unless they are long and have
-    masks of their own.
+    The kernels for NumPy arrays often compute heads in one call even if they differ, particularly short ones.
 
     See `cqs.kernels.Attend` for the arguments. `heads` says which heads of the problem q has; by default all of them.
     """

@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -25,6 +25,14 @@ from cqs.types import Array, Booleans, Integers, Namespace
 __all__ = ["Region"]
 
 _MOST_KEPT = 512  # hidden rectangles that are cached, and runs of columns
+
+
+class _Caches(NamedTuple):
+    """What has been found out about the mask of a region."""
+
+    columns: BoundedCache[range]  # that a block of rows sees
+    hidden: BoundedCache[HiddenPart]  # rectangles of a block
+    is_masked: dict[int, bool]  # for each run of queries
 
 
 @dataclass(frozen=True)
@@ -86,7 +94,7 @@ class Region(Axes):
 
     def sharing_caches(self, other: "Region") -> Self:
         """Return this region, after giving it the caches of one that differs from it only in its scores."""
-        vars(self).update({name: getattr(other, name) for name in ("cached_columns", "_cached_parts", "_masked_runs")})
+        object.__setattr__(self, "_caches", other._caches)
         return self
 
     @property
@@ -257,7 +265,7 @@ class Region(Axes):
 
     def _hidden_parts(self, rows: range, pieces: tuple[range, ...]) -> list[HiddenPart]:
         """Return the rectangles in which a block is hidden, fully or in part; cached for all heads."""
-        return self._cached_parts.get((rows, pieces), lambda: list(self._hide(rows, pieces)))
+        return self._caches.hidden.get((rows, pieces), lambda: list(self._hide(rows, pieces)))
 
     def _hide(self, rows: range, pieces: Sequence[range]) -> Iterator[HiddenPart]:
         for i, j, corner, queries, keys in self.rectangles(rows, pieces):
@@ -270,11 +278,11 @@ class Region(Axes):
         """Whether the mask hides anything that is not foreign from a run of queries."""
         if self.mask.hides_nothing:
             return False
-        if i not in self._masked_runs:
+        if i not in (is_masked := self._caches.is_masked):
             owned_keys = (keys for j, keys in enumerate(self.keys) if (i, j) not in self.foreign)
             is_full = all(self.mask.classify(self.queries[i], keys) is Coverage.FULL for keys in owned_keys)
-            self._masked_runs[i] = not is_full
-        return self._masked_runs[i]
+            is_masked[i] = not is_full
+        return is_masked[i]
 
     def _coverage(self, i: int, queries: range, keys: range) -> Coverage:
         """Return how much queries of the i-th run see of keys that are not foreign to it."""
@@ -295,18 +303,14 @@ class Region(Axes):
         pairs = zip([0, *self._key_ends], self._key_ends, strict=False)
         return [range(first, end) for j, (first, end) in enumerate(pairs) if (i, j) not in self.foreign]
 
-    @lazy_property
+    @property
     def cached_columns(self) -> BoundedCache[range]:
         """The columns that some blocks of rows have been found to see, for the other heads."""
-        return BoundedCache(_MOST_KEPT)
+        return self._caches.columns
 
     @lazy_property
-    def _cached_parts(self) -> BoundedCache[HiddenPart]:
-        return BoundedCache(_MOST_KEPT)
-
-    @lazy_property
-    def _masked_runs(self) -> dict[int, bool]:
-        return {}
+    def _caches(self) -> _Caches:
+        return _Caches(BoundedCache(_MOST_KEPT), BoundedCache(_MOST_KEPT), {})
 
     @lazy_property
     def owned(self) -> Booleans:

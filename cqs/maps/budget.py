@@ -119,7 +119,7 @@ class MapCandidate(PassCandidate):
         return self.rows.most_of(n_queries, self.n_groups) * self.columns.most_of(n_keys, self.n_groups)
 
     def _scratch_bytes(self, call: CallShape) -> int:
-        """Bound the scratch memory of a thread: blocks of one head, or of several short ones."""
+        """Bound the scratch memory of a thread: blocks of one head, or of a stack."""
         a, block_bytes, D = call.itemsize, self.grain.block_bytes, call.width
         rows, columns = blockwise_block(block_bytes)
         rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)

@@ -168,8 +168,8 @@ def _stacks(shape: tuple[int, ...], shared: int, width: int, region: Region, blo
     (*batch, H), T, S = shape, max(region.n_rows, 1), max(region.n_columns, 1)
     numbers, columns = most_together(block_bytes), min(map_block(T, width, block_bytes)[1], S)
     most = min(numbers // (T * max(columns, width)), max(numbers // (columns * max(width, 1)), 1) * shared)
-    if effort(prod(shape) // shared, shared * T, S, width) > SHARED_FLOPS:
-        most = min(most, heads_for_threads(prod(shape), T, shared))
+    worth_a_thread = SHARED_FLOPS // max(effort(1, T, S, width), 1)
+    most = min(most, max(heads_for_threads(prod(shape), T, shared), worth_a_thread))
     if prod(lead := region.mask.lead) > 1 and not is_short(T, S, block_bytes):
         most = min(most, H if lead[-1] == 1 else 1)  # only heads with the same mask
     return list(grouped_stacks((*batch, H // shared, shared), max(most, 1)))

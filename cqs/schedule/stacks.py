@@ -1,7 +1,8 @@
-"""Stacks: short heads that array code computes together, along the leading axes of its arrays. Integers only.
+"""Stacks: heads that array code computes together, along the leading axes of its arrays. Integers only.
 
 A block of scores takes dozens of array operations, and a few tenths of a millisecond of Python. In that time, BLAS
-multiplies the matrices of fifty heads of 16 tokens.
+multiplies the matrices of fifty heads of 16 tokens. With few queries, reading the keys takes most of the time, and
+heads of a stack that share keys read them once.
 """
 
 from collections.abc import Iterator, Sequence

@@ -15,6 +15,7 @@ from cqs.errors import OptionError, ShapeError
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
+from cqs.schedule.stacks import DistinctHeads
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_alibi_of_tokens, add_diagonals
 from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart
@@ -27,7 +28,7 @@ _LEAST_CAP, _MOST_CAP = 2.0**-126, 3e38  # smaller caps make all scores alike, l
 # NumPy scores that `apply` gives a `score_mod` at a time. With more, the C library returns the memory of its temporary
 # arrays to the system after each call, and the page faults of the next can take longer than attention.
 _MOST_MODIFIED = 1 << 17
-_SMALL_PAIRS = 1 << 13
+_SMALL_PAIRS = 1 << 13  # of a rectangle; for fewer, a matrix of distances takes less time than Python for each
 _HUGE_CAP, _UNCAPPED = 2.0**64, 2.0**32  # a cap above the first changes no digit of scores below the second
 
 
@@ -153,9 +154,11 @@ class Scores:
         """Return cap and bias for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
         bias = self.bias
         if isinstance(bias, ALiBi):
-            if not is_numpy(xp) or shape_of(bias.offset):
+            offsets = DistinctHeads(stack, (*shape_of(bias.offset), 1))
+            if not is_numpy(xp) or math.prod(offsets.shape) > 1:
                 return None
-            bias = ALiBi(np.atleast_1d(bias.slopes[stack[-1]]).tolist(), bias.offset)
+            offset = entry(bias.offset, next(offsets.heads())[:-1])
+            bias = ALiBi(np.atleast_1d(bias.slopes[stack[-1]]).tolist(), offset)
         elif isinstance(bias, Relative):
             bias = Relative(part_of(bias.table[..., None, :], stack)[..., 0, :])
         elif bias is not None:
