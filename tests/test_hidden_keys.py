@@ -87,7 +87,7 @@ def test_joined_keys_are_hidden_likewise(is_array: bool) -> None:
     flags = hiding.Flags(0, 0, 0 if is_array else hidden.ctypes.data, starts.ctypes.data)
     joined = joined_keys.Joined(0, 0, 0, 0, len(expected), runs.ctypes.data, 0, *flags)
     seen, tokens, room = ~hidden, np.arange(PANEL), np.zeros((3, scores.CHANGE_ITEMS), np.float32)
-    panel = panels.Panel(0, 8, PANEL, 0, PANEL, 0, 0, 8, 0, tokens.ctypes.data, 3)
+    panel = panels.Panel(0, 8, PANEL, 0, PANEL, 0, 0, 8, 0, tokens.ctypes.data, 3, 128)
     between, noted, words = (x.ctypes.data for x in room)
     change = scores.Change(False, *np.float32([1, 0, 0]), mask=seen.ctypes.data if is_array else 0)
     assert joined_keys.seen_tiles(panel, joined, change, between, words) == 0b1101

@@ -22,6 +22,7 @@ from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
 from .mask_array import WORD_ITEMS, array_hides_all
 from .number import ITEM, REAL, as_real
+from .products import part_of_score
 from .reading import (
     COPIED,
     IN_PLACE,
@@ -88,9 +89,10 @@ class Block(NamedTuple):
     delta: int
     tokens: int  # token numbers of the rows
     dots: int  # see `BackwardPanel`
+    part: int
 
 
-_BLOCK, _OF_ROWS = types.NamedUniTuple(int64, 14, Block), types.Array(REAL, 2, "C", readonly=True)
+_BLOCK, _OF_ROWS = types.NamedUniTuple(int64, len(Block._fields), Block), types.Array(REAL, 2, "C", readonly=True)
 
 
 @compiled(PANEL_TYPE(_BLOCK, int64))
@@ -101,7 +103,7 @@ def _panel(block, n):
     return BackwardPanel(
         block.queries + wide, block.douts + value_wide, block.q_rows + wide, block.dout_rows + value_wide, block.depth,
         block.value_depth, block.n_rows, lane, min(block.n_wide, block.n_lanes - lane), block.dq + wide,
-        block.lse + row, block.delta + row, block.tokens, block.dots,
+        block.lse + row, block.delta + row, block.tokens, block.dots, block.part,
     )  # fmt: skip
 
 
@@ -180,14 +182,14 @@ def _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key):
 
 
 @inlined
-def _block(room, n_rows, n_heads, n_together, depth, value_depth, tokens):
+def _block(room, n_rows, n_heads, n_together, depth, value_depth, tokens, n_queries):
     """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
     n_lanes, levels = n_heads * n_rows, address_of(room[8])
     dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if are_few(max(n_heads, n_together) * n_rows, depth) else 0
     return Block(
         n_rows, n_lanes, padded(-(-n_lanes // -(-n_lanes // PANEL))), depth, value_depth, address_of(room[0]),
         address_of(room[1]), address_of(room[2]), address_of(room[3]), address_of(room[7]), levels,
-        levels + room[8].size // 2 * ITEM, tokens, dots,
+        levels + room[8].size // 2 * ITEM, tokens, dots, part_of_score(n_queries, depth),
     )  # fmt: skip
 
 
@@ -273,7 +275,7 @@ def differentiate(
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             of_rows = address_of(tokens) + first_row * tokens.itemsize
-            block = _block(room, n_rows, items[item, 3], n_together, depth, value_depth, of_rows)
+            block = _block(room, n_rows, items[item, 3], n_together, depth, value_depth, of_rows, dq.shape[1])
             n_panels = -(-block.n_lanes // PANEL)
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:

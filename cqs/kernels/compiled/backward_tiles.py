@@ -15,7 +15,7 @@ from .functions import lifted_exp, tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .mask_array import hide_by_array, shown_by_array
 from .number import ITEM, OWN_KIND, REAL, ROUNDED, as_real
-from .products import multiply, multiply_ahead
+from .products import multiply, multiply_ahead, score_tile
 from .reading import ROW, TOKEN_BYTES, padded, transpose_all
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, change_scores
@@ -45,9 +45,10 @@ class BackwardPanel(NamedTuple):
     delta: int  # address, `(64,)`
     tokens: int  # address of the token numbers of the block's rows
     dots: int  # 0, or the address of the rows for `score_few`; then `queries` and `douts` are rows, too
+    part: int  # see `part_of_score`
 
 
-PANEL_TYPE = types.NamedUniTuple(int64, 14, BackwardPanel)
+PANEL_TYPE = types.NamedUniTuple(int64, len(BackwardPanel._fields), BackwardPanel)
 
 
 @compiled(void(int64, int64, int64, int64, REAL, REAL))
@@ -115,7 +116,7 @@ def _bend(dtile, slopes, n_keys, n_vectors):
 def _products(panel, rows, row_bytes, n, lanes, depth, tile, ahead):
     """Write the products of n keys or values with the lanes to a tile. Few lanes prefetch `ahead` meanwhile."""
     if panel.dots == 0:
-        multiply(rows, row_bytes, ITEM, lanes, ROW, tile, ROW, n, -(-panel.n_lanes // LANES), depth, False)
+        score_tile(rows, row_bytes, n, lanes, -(-panel.n_lanes // LANES), depth, panel.part, tile, (0, 0))
         return
     score_few(rows, row_bytes, OWN_KIND, n, lanes, panel.n_lanes, padded(depth), panel.dots, ahead)
     transpose_all(panel.dots, SCORE_ROW, panel.n_lanes, n, tile, ROW)

@@ -26,6 +26,7 @@ from .mask_array import WORD_ITEMS
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
+from .products import part_of_score
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, transpose_all, write
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
@@ -152,12 +153,13 @@ def _room(array, n_lanes, n_keys, width, value_width):
 
 
 @register_jitable
-def _block(n_lanes, n_rows, depth, value_width, tokens, pieces, room):
+def _block(n_lanes, n_rows, depth, n_queries, value_width, tokens, pieces, room):
     """Return a block of queries. For AMX, panels are full; for vectors, they have about the same size."""
     n_wide = PANEL if pieces > 0 else padded(-(-n_lanes // -(-n_lanes // PANEL)))
     width = in_steps(value_width) * STEP if pieces > 0 else padded(value_width)
     return Block(
-        room.panels, depth, n_rows, n_lanes, n_wide, room.sums, room.kept, width, room.tops, tokens, pieces
+        room.panels, depth, n_rows, n_lanes, n_wide, room.sums, room.kept, width, room.tops, tokens, pieces,
+        part_of_score(n_queries, depth),
     )  # fmt: skip
 
 
@@ -250,7 +252,7 @@ def _attend_item(
     batch, kv_head, head, n_heads, _ = item
     first_row, end_row, p, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
-    block = _block(n_lanes, end_row - first_row, queries[0, 5], out.shape[2], tokens, pieces, room)
+    block = _block(n_lanes, end_row - first_row, queries[0, 5], out.shape[1], out.shape[2], tokens, pieces, room)
     n_panels = n_panels_of(block)
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
     for n in range(n_panels if begins else 0):

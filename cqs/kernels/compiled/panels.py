@@ -26,6 +26,7 @@ class Block(NamedTuple):
     tops: int  # address of the maximum scores
     tokens: int  # address of the token numbers of the block's rows
     pieces: int  # per number for AMX, where queries are stored as pieces and sums as `(E', 64)`; otherwise 0
+    part: int  # see `part_of_score`
 
 
 class Panel(NamedTuple):
@@ -42,6 +43,7 @@ class Panel(NamedTuple):
     tops: int
     tokens: int
     pieces: int
+    part: int
 
 
 PANEL_TYPE = types.NamedUniTuple(int64, len(Panel._fields), Panel)
@@ -62,4 +64,5 @@ def panel_of(block, n):
     return Panel(
         block.queries + n * of_queries, block.depth, block.n_rows, lane, min(block.n_wide, block.n_lanes - lane),
         block.sums + n_sums, block.kept + n_sums, block.width, block.tops + n * ROW, block.tokens, block.pieces,
+        block.part,
     )  # fmt: skip

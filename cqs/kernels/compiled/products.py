@@ -18,15 +18,17 @@ from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
+from .reading import ROW
 from .vectors import FLOAT, HAS_32_REGISTERS, LANES, VECTOR, VECTOR_BYTES, load_vector, pointer, spread_value
 
-__all__ = ["multiply", "multiply_ahead"]
+__all__ = ["multiply", "multiply_ahead", "part_of_score", "score_tile"]
 
 _MOST_VECTORS = 4 if HAS_32_REGISTERS else 3 if VECTOR_BYTES == 32 else 2  # vectors side by side in a block of sums
 _MOST_SUMS = 24 if HAS_32_REGISTERS else 12  # vectors in a block of sums; leaves registers for a and b
 _ROWS = (12, 8, 6, 4, 3, 2, 1)  # possible heights of a block of sums; the largest that fits is used
 _ROWS_AHEAD, _FEW_ROWS = _ROWS[1:], _ROWS[2:]  # with registers left for prefetching; for few queries
 _MOST_DEPTH = 128  # products per partial sum: the error of one long sum would exceed that of the plain formula
+_LEAST_PART, _MOST_PART = 16, 32  # the same for the scores of a single query
 _INTEGER = ir.IntType(64)
 
 
@@ -188,3 +190,28 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
                     row, address = row + n, address + pace * n_steps
             vector += n_beside
         a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
+
+
+@register_jitable
+def part_of_score(n_queries, depth):
+    """Return how many products of a score are summed at a time, in a call with so many queries for each head.
+
+    For a single query, the plain formula multiplies a matrix by a vector, which BLAS does in several sums side by side.
+    One long sum has more than twice that error.
+    """
+    return min(max(-(-depth // 4), _LEAST_PART), _MOST_PART) if n_queries == 1 else _MOST_DEPTH
+
+
+@linked(void(*[int64] * 8, types.UniTuple(int64, 2)))
+def score_tile(k, k_row, n_keys, queries, n_vectors, depth, part, tile, ahead):
+    """Write the products of keys `(n_keys, depth)` and a panel of queries `(depth, 64)` to a tile `(n_keys, 64)`.
+
+    They are summed in parts of `part` products. See `multiply_ahead` for `ahead`.
+    """
+    address, n_bytes = ahead
+    for first in range(0, depth, part):
+        n_steps = min(part, depth - first)
+        share = -(-n_bytes * n_steps // depth)
+        a, b, ahead = k + first * ITEM, queries + first * ROW, (address, share)
+        multiply_ahead(a, k_row, ITEM, b, ROW, tile, ROW, n_keys, n_vectors, n_steps, first > 0, OWN_KIND, ahead)
+        address += share

@@ -26,7 +26,7 @@ from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
 from .prefetching import span_of
-from .products import multiply_ahead
+from .products import multiply_ahead, score_tile
 from .reading import (
     COPIED,
     HALVES_IN_PLACE,
@@ -243,9 +243,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
         grew = _weigh_rows(tile, n, n_lanes, factor, panel.tops, totals, factors)
     else:
         tile, of_lane, of_key, n_vectors = room.tile, ITEM, ROW, -(-n_lanes // LANES)
-        multiply_ahead(
-            k, keys.k_row, ITEM, panel.queries, ROW, tile, ROW, n, n_vectors, panel.depth, False, OWN_KIND, k_ahead
-        )
+        score_tile(k, keys.k_row, n, panel.queries, n_vectors, panel.depth, panel.part, tile, k_ahead)
         if change.is_made:
             change_scores(change, tile, n, keys.token + key, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
         hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
