@@ -166,3 +166,14 @@ def test_both_passes_round_huge_scores_alike(H: int, T: int, workers: int, is_bi
     options = {"scale": 2.0**17, "mask": mask, "workers": workers, "bias": ALiBi.standard(H) if is_biased else None}
     out, lse = cqs.attention(q, k, v, return_lse=True, **options)
     assert cqs.attention_backward(np.ones_like(out), q, k, v, out, lse, **options).dv.sum() == pytest.approx(H * T)
+
+
+@pytest.mark.parametrize("kernel", ["numba", "numpy"])
+@pytest.mark.parametrize(("H", "D"), [(8, 64), (8, 128), (4, 100)])
+def test_peaked_scores_of_one_query_are_exact_for_heads_that_share_keys(kernel: str, H: int, D: int) -> None:
+    """The formula multiplies a matrix by a vector, which has less than half the error of one long sum."""
+    for seed in range(12):
+        rng = np.random.default_rng(seed)
+        q, k, v = (rng.standard_normal(shape, dtype=np.float32) for shape in ((H, 1, D), (1, 1000, D), (1, 1000, D)))
+        q *= 9
+        assert_exact(cqs.attention(q, k, v, kernel=kernel), q, k, v)
