@@ -71,13 +71,8 @@ class _StackedScores(Region):
     def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield cap and bias, for all heads at once if possible, and then the calls of a `score_mod`."""
         for whole in super().changes(xp, rows, pieces):
-            if (of_stack := whole.scores.bias_of_stack(xp, self.stack)) is not None:
-                yield whole._replace(scores=of_stack)
-            else:
-                plain = replace(whole.scores, score_mod=None)
-                distinct = DistinctHeads(self.stack, plain.lead)
-                for head, place in zip(distinct.heads(), distinct.places(), strict=True):
-                    yield whole._replace(window=(*place, ...), scores=plain.at(head))
+            for place, scores in whole.scores.biases_of_stack(xp, self.stack):
+                yield whole._replace(window=(*place, ...), scores=scores)
             if self.has_score_mod:
                 yield from self._calls(whole, rows, pieces)
 

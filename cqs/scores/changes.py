@@ -15,7 +15,7 @@ from cqs.errors import OptionError, ShapeError
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
-from cqs.schedule.stacks import DistinctHeads
+from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_alibi_of_tokens, add_diagonals
 from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart
@@ -150,20 +150,21 @@ class Scores:
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
-    def bias_of_stack(self, xp: Namespace, stack: tuple[int | slice, ...]) -> "Scores | None":
-        """Return cap and bias for several heads, an index into `(*B, H)`, or None if they cannot be applied at once."""
-        bias = self.bias
+    def biases_of_stack(self, xp: Namespace, stack: Stack) -> Iterator[tuple[Stack, "Scores"]]:
+        """Yield cap and bias for several heads, an index into `(*B, H)`, each after the index of the scores it is for.
+
+        One step is enough, except that ALiBi takes one for each offset and, unless with NumPy, for each head.
+        """
+        bias, plain = self.bias, partial(Scores, self.softcap, heads=self.heads, n_queries=self.n_queries)
         if isinstance(bias, ALiBi):
-            offsets = DistinctHeads(stack, (*shape_of(bias.offset), 1))
-            if not is_numpy(xp) or math.prod(offsets.shape) > 1:
-                return None
-            offset = entry(bias.offset, next(offsets.heads())[:-1])
-            bias = ALiBi(np.atleast_1d(bias.slopes[stack[-1]]).tolist(), offset)
+            steps = DistinctHeads(stack, (*shape_of(bias.offset), 1 if is_numpy(xp) else len(bias.slopes)))
+            for (*b, h), place in zip(steps.heads(), steps.places(), strict=True):
+                slopes = np.atleast_1d(bias.slopes[stack[-1] if is_numpy(xp) else h]).tolist()
+                yield place, plain(ALiBi(slopes, entry(bias.offset, tuple(b))))
         elif isinstance(bias, Relative):
-            bias = Relative(part_of(bias.table[..., None, :], stack)[..., 0, :])
-        elif bias is not None:
-            bias = part_of(bias, stack)
-        return Scores(self.softcap, bias, None, self.heads, self.n_queries)
+            yield (), plain(Relative(part_of(bias.table[..., None, :], stack)[..., 0, :]))
+        else:
+            yield (), plain(None if bias is None else part_of(bias, stack))
 
     def of_task(self) -> "Scores":
         """Return the same changes, with new sums for the gradients of captured tensors."""
@@ -177,8 +178,8 @@ class Scores:
     def apply(self, xp: Namespace, scores: Array, queries: Sequence[range], keys: Sequence[range]) -> None:
         """Change scaled scores `(..., t, s)` in place. Their rows and columns are runs of tokens, side by side.
 
-        Cap and bias must be the same for all heads, or come from `bias_of_stack`. A `score_mod` must be that of `at` a
-        head which it cannot tell from the others.
+        Cap and bias must be the same for all heads, or come from `biases_of_stack`. A `score_mod` must be that of `at`
+        a head which it cannot tell from the others.
         """
         self._cap_and_add(xp, scores, queries, keys)
         if self.score_mod is None:
