@@ -119,8 +119,8 @@ class Threads:
         try:
             if n_helpers > 0:
                 modes = Modes.of_this_thread()
-                self._ask(queue, min(n_threads - 1, n_helpers))
                 with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
+                    self._ask(queue, min(n_threads - 1, n_helpers))
                     for n in range(1, n_helpers + 1):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
                         helpers.append(_Helper(lambda: self._help(queue, work, modes)))

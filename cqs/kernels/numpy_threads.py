@@ -28,14 +28,7 @@ from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
 from cqs.schedule.call_shape import LEAST_UNITS, CallShape
-from cqs.schedule.scratch import (
-    LEAST_MASKED_ROWS,
-    LEAST_STEP,
-    UnitShape,
-    joined_keys,
-    numpy_rows,
-    numpy_unit,
-)
+from cqs.schedule.scratch import LEAST_MASKED_ROWS, LEAST_STEP, UnitShape, joined_keys, numpy_rows, numpy_unit
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.stacks import Stack, is_short, stack_cuts
 from cqs.schedule.task import even_cuts, head_in_problem
