@@ -118,3 +118,10 @@ def test_maps_of_few_queries_are_what_the_formula_says(library: Any, mask: str, 
     weights = weights_of(q, k, visible=visible, bias=options["bias"])
     expected = binned(weights, Bins.of("rows", 3, T), Bins.of("columns", 70, S))
     np.testing.assert_allclose(np.from_dlpack(found), expected, rtol=1e-10)
+
+
+def test_the_weights_of_one_query_do_not_lose_digits_if_heads_share_keys() -> None:
+    (q, k, v), _ = problem_of(1, 3000, "none", "none", "float32")
+    lse = cqs.attention(q, k, v, return_lse=True)[1]
+    shared, own = (cqs.attention_map(q, keys, lse, columns=3000) for keys in (k, k.repeat(H // G, axis=1)))
+    np.testing.assert_array_equal(shared, own)

@@ -30,7 +30,7 @@ from cqs.schedule import HeadBlock
 from cqs.schedule.call_shape import LEAST_UNITS, CallShape
 from cqs.schedule.scratch import LEAST_MASKED_ROWS, LEAST_STEP, UnitShape, joined_keys, numpy_rows, numpy_unit
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.stacks import Stack, is_short, stack_cuts
+from cqs.schedule.stacks import Stack, is_short, matrices_of, query_heads, stack_cuts
 from cqs.schedule.task import even_cuts, head_in_problem
 from cqs.types import Booleans, Floats
 
@@ -70,7 +70,7 @@ def attend_stacks(
 def can_stack(region: Region, block_bytes: int) -> bool:
     """Whether `attend_stacks` suits a region.
 
-    Unless they are short, heads with masks of their own are faster in calls of their own. So are batch entries with
+    Unless they are short, heads with masks of their own gain nothing from one call. Neither do batch entries with
     masks of their own and many rows, whose blocks have to fit these masks.
     """
     if is_short(region.n_rows, region.n_columns, block_bytes):
@@ -172,7 +172,7 @@ class Call:
         if not self.masks_differ:
             return self._columns.get(rows, find)
         is_of_entry = self.largest.entries == self.region.mask.lead[-1] == 1
-        return self._columns.get((str(unit.batch), rows), find) if is_of_entry else find()
+        return self._columns.get((str(unit.batch), rows), find) if is_of_entry else find()  # slices have no hash
 
     @lazy_property
     def _columns(self) -> BoundedCache[list[range]]:
@@ -223,8 +223,7 @@ class Call:
     def _region_of(self, unit: Unit) -> Region:
         if self.regions is None:
             return self.region
-        g, r, shared = unit.kv_heads, unit.heads_per_kv, self.heads[1]
-        return self.regions.at((*unit.batch, slice(g.start * shared + r.start, (g.stop - 1) * shared + r.stop)))
+        return self.regions.at((*unit.batch, query_heads(unit.kv_heads, unit.heads_per_kv, self.heads[1])))
 
     def _attend(self, load: "_BlockLoader", out: Floats, lse: Floats, rest: Floats) -> None:
         """Compute the output of a block of rows, its log-sum-exp and the rounding error of that, `(*, g, r, t, _)`."""
@@ -310,8 +309,7 @@ class _BlockLoader:
         pieces, (*batch, g, r, t, D), call = self.blocks[n], self.q.shape, self.call
         shape = *batch, g, r * t, sum(map(len, pieces))
         scores = self.work.buffer("scores", shape, self.q.dtype, call.most_rows * call.largest.columns)
-        # a single query keeps a product of its own, as in the formula: BLAS sums it with half the error of a matrix's
-        rows = (*batch, g, r, 1) if t == 1 else (*batch, g, 1, r * t)
+        rows = (*batch, g, *matrices_of(r, t))
         q, products, first = self.q.reshape(*rows, D), scores.reshape(*rows, -1), 0
         for k in self.keys.take("k", pieces):
             np.matmul(q, k.mT[..., None, :, :], out=products[..., first : first + k.shape[-2]])

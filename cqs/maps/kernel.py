@@ -6,7 +6,7 @@ from math import prod
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import namespace_of, on_host
+from cqs.backend.arrays import is_numpy, namespace_of, on_host
 from cqs.backend.threads import advance, raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.kernels import Region
@@ -16,6 +16,7 @@ from cqs.kernels.weighted_sum import weighted_sum
 from cqs.maps.bins import block_index, distinct
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.stacks import matrices_of
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Integers, Namespace
 
@@ -81,10 +82,12 @@ def sum_weights(
         window = slice(block.start, block.stop)
         scaled, block_lse = arrays.converted(q[..., window, :], dtype) * for_q, of_rows[..., window, None]
         (*batch, h, t, D), g = scaled.shape, keys[0].shape[-3]
-        of_key_heads = xp.reshape(scaled, (*batch, g, h // g * t, D))
+        matrices = matrices_of(h // g, t) if is_numpy(xp) else (1, h // g * t)  # others may copy the keys for each
+        of_key_heads = xp.reshape(scaled, (*batch, g, *matrices, D))
         for pieces in column_blocks(region, block, most[1]):
             k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[-2] for x in keys]), dtype)
-            scores = xp.reshape(arrays.product("scores", of_key_heads, k.mT), (*batch, h, t, k.shape[-2]))
+            scores = arrays.product("scores", of_key_heads, k.mT[..., None, :, :])
+            scores = xp.reshape(scores, (*batch, h, t, k.shape[-2]))
             if for_scores != 1:
                 scores *= for_scores
             region.change(xp, scores, block, pieces)

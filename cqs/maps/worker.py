@@ -147,10 +147,8 @@ class MapWorker:
         dtype, shared = dtype_of(namespace_of(q=q), p.accumulator_dtype), p.n_heads // p.n_kv_heads
         regions = StackRegions(region, block)
 
-        def work(stack: Stack, space: Workspace) -> None:
-            (*b, heads), index = stack, (*stack, ...)
-            assert isinstance(heads, slice)
-            of_keys = (*b, slice(heads.start // shared, -(-heads.stop // shared)), ...)
+        def work(stacks: tuple[Stack, Stack], space: Workspace) -> None:
+            stack, index, of_keys = stacks[0], (*stacks[0], ...), (*stacks[1], ...)
             with plain_arithmetic():  # applies to the current thread only
                 sum_weights(
                     q[index], lse[index][..., 0], [x[of_keys] for x in keys],
@@ -163,8 +161,10 @@ class MapWorker:
             pool.share(_stacks(sums.shape[:-2], shared, p.width, region, self.grain.block_bytes), work, threads)
 
 
-def _stacks(shape: tuple[int, ...], shared: int, width: int, region: Region, block_bytes: int) -> list[Stack]:
-    """Cut the heads `(*B, H)` into stacks: of whole key heads, or of some of the query heads that share one."""
+def _stacks(
+    shape: tuple[int, ...], shared: int, width: int, region: Region, block_bytes: int
+) -> list[tuple[Stack, Stack]]:
+    """Cut the heads `(*B, H)` into `grouped_stacks`."""
     (*batch, H), T, S = shape, max(region.n_rows, 1), max(region.n_columns, 1)
     numbers, columns = most_together(block_bytes), min(map_block(T, width, block_bytes)[1], S)
     most = min(numbers // (T * max(columns, width)), max(numbers // (columns * max(width, 1)), 1) * shared)

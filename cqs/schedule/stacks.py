@@ -13,7 +13,17 @@ from cqs.schedule.call_shape import LEAST_UNITS, SHARED_FLOPS, CallShape, effort
 from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.task import even_cuts
 
-__all__ = ["BlockSizes", "DistinctHeads", "Stack", "grouped_stacks", "is_short", "stack_cuts", "stack_size"]
+__all__ = [
+    "BlockSizes",
+    "DistinctHeads",
+    "Stack",
+    "grouped_stacks",
+    "is_short",
+    "matrices_of",
+    "query_heads",
+    "stack_cuts",
+    "stack_size",
+]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
@@ -31,16 +41,28 @@ def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
     return axes
 
 
-def grouped_stacks(shape: Sequence[int], most: int) -> Iterator[Stack]:
-    """Cut `(*B, G, H / G)` as `stack_cuts` does; yield indices into `(*B, H)`, with a slice of heads.
-
-    >>> list(grouped_stacks((2, 3), 2))
-    [(slice(0, 1, None),), (slice(1, 3, None),), (slice(3, 4, None),), (slice(4, 6, None),)]
-    """
-    shared = shape[-1]
+def grouped_stacks(shape: Sequence[int], most: int) -> Iterator[tuple[Stack, Stack]]:
+    """Cut `(*B, G, H / G)` as `stack_cuts` does; yield indices into `(*B, H)` and `(*B, G)` that keep the last axis."""
     for *entries, g, r in product(*stack_cuts(shape, most)):
-        kv_heads, of_each = (range(i, i + 1) if isinstance(i, int) else range(i.start, i.stop) for i in (g, r))
-        yield (*entries, slice(kv_heads.start * shared + of_each.start, kv_heads[-1] * shared + of_each.stop))
+        kv_heads, of_each = (slice(i, i + 1) if isinstance(i, int) else i for i in (g, r))
+        yield (*entries, query_heads(kv_heads, of_each, shape[-1])), (*entries, kv_heads)
+
+
+def query_heads(kv_heads: slice, of_each: slice, shared: int) -> slice:
+    """Return the query heads of whole key heads, or some of the `shared` ones of a single key head.
+
+    >>> query_heads(slice(1, 3), slice(0, 4), 4), query_heads(slice(1, 2), slice(2, 4), 4)
+    (slice(4, 12, None), slice(6, 8, None))
+    """
+    return slice(kv_heads.start * shared + of_each.start, (kv_heads.stop - 1) * shared + of_each.stop)
+
+
+def matrices_of(shared: int, n_rows: int) -> tuple[int, int]:
+    """Return in how many matrices, of how many rows, BLAS multiplies the queries that share some keys by these.
+
+    A single query stays a vector, as in the plain formula: BLAS sums its scores with half the error.
+    """
+    return (shared, 1) if n_rows == 1 else (1, shared * n_rows)
 
 
 class DistinctHeads:
