@@ -69,6 +69,17 @@ def name_of(benchmark: str, machine: dict[str, Any]) -> str:
     return "-".join([benchmark, *re.findall(r"[a-z0-9]+", model), *cores, machine["blas_kernel"].lower(), *vectors])
 
 
+def started(description: str, rounds: int) -> tuple[int, dict[str, Any]]:
+    """Read `--rounds`, give PyTorch all CPUs, and print the machine. Return the rounds and the machine."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=rounds)
+    rounds = parser.parse_args().rounds
+    _torch().set_num_threads(available_cpus())
+    machine = describe_machine()
+    print(", ".join(f"{name}: {value}" for name, value in machine.items()))
+    return rounds, machine
+
+
 def save(benchmark: str, machine: dict[str, Any], **result: Any) -> None:
     """Write the published results of a machine."""
     path = Path(__file__).parent / "results" / f"{name_of(benchmark, machine)}.json"

@@ -6,16 +6,14 @@ Inputs are float32, and contestants take turns as in decoding.py. PyTorch gets i
 are folded into the queries, and a bias is an array that is made beforehand.
 """
 
-import argparse
 from collections.abc import Callable
 from functools import partial
 
 import numpy as np
 import torch
-from cpu import describe_machine, interleaved, save
+from cpu import interleaved, save, started
 
 import cqs
-from cqs.machine import available_cpus
 from cqs.scores import ALiBi
 
 SHAPES = (  # heads, key heads, queries, keys, width
@@ -29,12 +27,7 @@ ROUNDS = 25
 
 def main() -> None:
     """Run the benchmark and report."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    rounds = parser.parse_args().rounds
-    torch.set_num_threads(available_cpus())
-    machine, rows = describe_machine(), []
-    print(", ".join(f"{name}: {value}" for name, value in machine.items()))
+    (rounds, machine), rows = started(__doc__, ROUNDS), []
     for shape in SHAPES:
         for case, contestants in cases(*shape).items():
             seconds = interleaved(contestants, rounds, pause=0, calls=1)

@@ -7,15 +7,13 @@ Texts have random lengths, from an eighth of the longest on, and the mask is a b
 12 heads of width 64. They take turns, and times are medians.
 """
 
-import argparse
 import statistics
 import time
 
 import torch
-from cpu import describe_machine, save
+from cpu import save, started
 
 import cqs
-from cqs.machine import available_cpus
 
 ROUNDS = 15
 SIZES = ((64, 64, 64), (32, 256, 256), (8, 1024, 1024), (32, 1, 512))  # texts, queries, keys
@@ -37,12 +35,7 @@ CONTESTANTS = {
 
 def main() -> None:
     """Run the benchmark and report."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    rounds = parser.parse_args().rounds
-    torch.set_num_threads(available_cpus())
-    machine, rows = describe_machine(), []
-    print(", ".join(f"{name}: {value}" for name, value in machine.items()))
+    (rounds, machine), rows = started(__doc__, ROUNDS), []
     for size in SIZES:
         for with_gradients in (False, True) if size[1] > 1 else (False,):
             times = measured(*size, with_gradients, rounds)
