@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from cqs.kernels.long_sums import EarlierSums
 from cqs.kernels.weighted_sum import are_finite, sum_of_not_finite
 from cqs.partial import log_sum
 from cqs.types import Booleans, Floats
@@ -125,15 +126,17 @@ def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bo
         _exponentiate(weights, values)
         sums = weights @ np.ones(weights.shape[-1], out.dtype)  # row sums by BLAS, which is faster
         if n == 0:
-            total = sums
+            total, earlier = sums, EarlierSums(sums, out, product)
             _weigh(weights, values, out, product)
             if n_blocks > 1 and not _may_be_exact(total):
                 return total, False
             if is_masked and n_blocks == 1 and not are_finite(out):  # perhaps from padding that another head sees
                 _weigh(weights, _without_unseen(values, load.visible(n)), out, product)
         else:
+            earlier.fold_before(n)
             total += sums
             _weigh(weights, values, out, product, adds=True)
+    earlier.finish()
     least = (total if is_blind is False else total + is_blind).min()
     if least >= _LEAST_SUM and total.max() < np.inf and are_finite(out):
         return total, True
@@ -202,9 +205,11 @@ def _running_maximum(
     """Sum weights relative to the largest score so far, or to 0 in exact rows; return the sums and these maxima."""
     out, product = work.out, work.product
     total = np.zeros(out.shape[:-1], out.dtype)
-    top = np.full_like(total, -np.inf)
+    top, earlier = np.full_like(total, -np.inf), EarlierSums(total, out, product)
     out[...] = 0
     for n in range(n_blocks):
+        if factor == 1:  # otherwise a copy of the means takes the memory
+            earlier.fold_before(n)
         weights, values = load(n)
         new_top = np.where(is_exact, 0, np.maximum(top, weights.max(axis=-1)))
         shift = np.where(new_top == -np.inf, 0, new_top)  # avoids -inf - -inf = NaN while no key has been seen
@@ -214,12 +219,14 @@ def _running_maximum(
         total *= rescale
         total += weights @ np.ones(weights.shape[-1], out.dtype)
         out *= rescale[..., None]
+        earlier.rescale(rescale)
         if is_careful:
             _weigh(weights, (_finite(piece) * factor for piece in values), out, product, adds=True)
             _add_what_is_not_finite(out, weights, values, load.visible(n))
         else:
             _weigh(weights, values, out, product, adds=True)
         top = new_top
+    earlier.finish()
     return total, top
 
 

@@ -374,7 +374,8 @@ def _blockwise(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     rows, columns = blockwise_block(block_bytes)
     rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
     block = call.n_heads * rows * columns * call.itemsize
-    queries = 2 * call.n_heads * rows * (call.width + 2 * call.value_width + _VECTORS) * call.itemsize
+    waiting = ((call.n_keys - 1) // columns).bit_length() * (call.value_width + 2)  # results, to be merged in pairs
+    queries = call.n_heads * rows * (2 * (call.width + 2 * call.value_width + _VECTORS) + waiting) * call.itemsize
     keys = call.batch * call.kv_heads * columns * (3 * call.width + _VALUE_COPIES * call.value_width) * call.itemsize
     mask = 3 * rows * columns * call.is_masked
     mask += max(mask_bytes(call, rows), rows * columns * PAIR_BYTES * call.is_masked)

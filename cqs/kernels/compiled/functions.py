@@ -1,4 +1,4 @@
-"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials."""
+"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials; and sums with their errors."""
 
 from llvmlite import ir
 from numba.core import cgutils
@@ -8,7 +8,7 @@ from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
 from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
 
-__all__ = ["LIFT", "exp", "lifted_exp", "log1p", "tanh", "tanh_and_slope", "weight_of"]
+__all__ = ["LIFT", "exp", "lifted_exp", "log1p", "tanh", "tanh_and_slope", "two_sum", "weight_of"]
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
@@ -212,3 +212,11 @@ def tanh_and_slope(x):
 def tanh(x):
     """Return the hyperbolic tangent of x, with an error of at most 2 ulp; NaN for NaN."""
     return tanh_and_slope(x)[0]
+
+
+@of_vectors
+def two_sum(a, b):
+    """Return a sum and its rounding error."""
+    total = a + b
+    of_b = total - a
+    return total, (a - (total - of_b)) + (b - of_b)

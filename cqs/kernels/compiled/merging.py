@@ -6,7 +6,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
 from .decorators import compiled, linked, of_vectors
-from .functions import exp, log1p
+from .functions import exp, log1p, two_sum
 from .number import ITEM, LIMITS, REAL, as_real
 from .reading import address_of, read, write
 from .vectors import LANES, VECTOR, VECTOR_BYTES, load, spread, store, where_less
@@ -16,14 +16,6 @@ __all__ = ["merge_few_rows", "merge_rows"]
 _ZERO, _ONE, _LOWEST = as_real(0), as_real(1), LIMITS.min
 _N_VECTORS = 6  # log-sum-exps, rounding errors and weights of both sides
 _WEIGHTS = 4 * VECTOR_BYTES  # where the last two begin
-
-
-@of_vectors
-def _two_sum(a, b):
-    """Return a sum and its rounding error."""
-    total = a + b
-    of_b = total - a
-    return total, (a - (total - of_b)) + (b - of_b)
 
 
 @compiled(void(int64))
@@ -46,8 +38,8 @@ def _merge_sums(room):
     divisor = where_less(both, one, one, both)
     store(weight_total / divisor, room + _WEIGHTS)
     store(weight_part / divisor, room + _WEIGHTS + VECTOR_BYTES)
-    merged, lost = _two_sum(shift, log1p(where_less(weight_total, weight_part, weight_total, weight_part)))
-    merged, lost = _two_sum(merged, lost + rest)
+    merged, lost = two_sum(shift, log1p(where_less(weight_total, weight_part, weight_total, weight_part)))
+    merged, lost = two_sum(merged, lost + rest)
     merged = where_less(top, lowest, where_less(both, one, top, merged), merged)  # no key was seen, and no NaN
     store(merged, room)
     store(where_less(merged - merged, one, lost, spread(_ZERO)), room + VECTOR_BYTES)  # inf - inf is NaN

@@ -8,7 +8,7 @@ from cqs.schedule.scratch import PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
 from .dots import SCORE_ROW, are_few, is_of_few, score_few
-from .functions import LIFT, weight_of
+from .functions import LIFT, two_sum, weight_of
 from .hashing import hide_at_random
 from .hiding import (
     Keys,
@@ -185,13 +185,13 @@ def fill(address, n, number):
 
 @linked(void(int64, int64, int64, boolean))
 def fold(sums, kept, n, adds):
-    """Move sums to `kept`, or add them to it, and reset them to 0."""
+    """Move sums to `kept`, or add them to it. What rounding leaves out stays in `sums`, as in Kahan's summation."""
     for place in range(0, n * ITEM, VECTOR_BYTES):
-        recent = load(sums + place)
+        total, lost = load(sums + place), spread(_ZERO)
         if adds:
-            recent = recent + load(kept + place)
-        store(recent, kept + place)
-        store(spread(_ZERO), sums + place)
+            total, lost = two_sum(total, load(kept + place))
+        store(total, kept + place)
+        store(lost, sums + place)
 
 
 @linked(void(int64, PANEL_TYPE, int64, int64))
