@@ -2,9 +2,9 @@
 
 import logging
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, groupby
 from time import perf_counter
 from typing import cast
 
@@ -102,37 +102,54 @@ class Computation:
             yield from self._divide_and_compute(_of_strip(task, strip), reason)
 
     def _compute_strip(self, task: Task, strip: Strip, feed: Feed) -> Partial:
-        """Hold the queries of a strip, read its keys part by part, and merge the results."""
-        assert self.grain.keys is not None
-        group, most_rows, most_keys = strip.query, self.grain.rows or len(strip.query), self.grain.keys
+        """Hold the queries of a strip, read its keys part by part, and merge the results; see `Grain.keys_of_a_run`."""
+        group, most_keys, run_keys = strip.query, self.grain.keys, self.grain.keys_of_a_run
+        assert most_keys is not None
+        parts = (part for key in strip.keys for part in parts_of(key, most_keys))
         queries: Array = feed.take(Read("queries", group, task.heads), task.index)
         try:
-            total, xp = self._empty_sums(queries), namespace_of(q=queries)
-            begun: set[Group] = set()  # parts of the queries that have a result
-            for part in (part for key in strip.keys for part in parts_of(key, most_keys)):
-                chunk = self._take_keys(task, part, feed)
-                try:
-                    for rows in parts_of(group, most_rows):
-                        seeing = self._skip_blind_rows(task, rows, part)
-                        if not seeing:
-                            continue
-                        local_rows = slice(seeing.start - group.start, seeing.stop - group.start)
-                        partial = self._compute_part(task, Strip(seeing, (part,)), queries[..., local_rows, :], chunk)
-                        if rows in begun:
-                            merge_for(self.attend)(xp, [total.at(..., local_rows)], [partial])
-                        else:
-                            copy_into(total.at(..., local_rows), partial)
-                        begun.add(rows)
-                        del partial
-                finally:
-                    held: list[Array] = [] if chunk is None else [chunk]
-                    del chunk
-                    _let_go(feed, held)
-            return total
+            total = None
+            for _, run in groupby(parts, lambda part: part.start // run_keys):
+                recent = self._compute_run(task, group, queries, run, feed)
+                if total is None:
+                    total = recent
+                else:
+                    for local in (_within(group, rows) for rows in self._parts_of_rows(group)):
+                        self._merge(total.at(..., local), recent.at(..., local))
+                del recent
+            return total or self._empty_sums(queries)
         finally:
             held = [queries]
             del queries
             _let_go(feed, held)
+
+    def _compute_run(self, task: Task, group: Group, queries: Array, parts: Iterable[Group], feed: Feed) -> Partial:
+        """Return the result of a group of queries over some parts of keys, which are read one after the other."""
+        total = self._empty_sums(queries)
+        begun: set[Group] = set()  # parts of the queries that have a result
+        for part in parts:
+            chunk = self._take_keys(task, part, feed)
+            try:
+                for rows in self._parts_of_rows(group):
+                    seeing = self._skip_blind_rows(task, rows, part)
+                    if not seeing:
+                        continue
+                    local = _within(group, seeing)
+                    partial = self._compute_part(task, Strip(seeing, (part,)), queries[..., local, :], chunk)
+                    (self._merge if rows in begun else copy_into)(total.at(..., local), partial)
+                    begun.add(rows)
+                    del partial
+            finally:
+                held: list[Array] = [] if chunk is None else [chunk]
+                del chunk
+                _let_go(feed, held)
+        return total
+
+    def _parts_of_rows(self, group: Group) -> Iterator[Group]:
+        return parts_of(group, self.grain.rows or len(group))
+
+    def _merge(self, total: Partial, part: Partial) -> None:
+        merge_for(self.attend)(namespace_of(out=total.out), [total], [part])
 
     def _skip_blind_rows(self, task: Task, rows: Group, keys: Group) -> Group:
         """Report rows at both ends as done if they see none of the keys, and return the others."""
@@ -223,6 +240,11 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
     if stop > len(rows):  # the last step is incomplete, so begin earlier
         return rows[-(stop - first) :]
     return rows[first : max(stop, first)]
+
+
+def _within(group: Group, rows: Group) -> slice:
+    """Return where some rows of a group are in its arrays."""
+    return slice(rows.start - group.start, rows.stop - group.start)
 
 
 def _rows_of(partial: Partial, bundle: Bundle) -> Sequence[Partial]:

@@ -9,12 +9,13 @@ import numpy as np
 from cqs.backend.arrays import namespace_of
 from cqs.errors import OutputError
 from cqs.partial import Merge, Partial, RowRuns, copy_into
-from cqs.schedule import HeadBlock, Strip
+from cqs.schedule import Group, HeadBlock, Strip
 from cqs.schedule.memory import UNSEEN_BYTES
+from cqs.schedule.settings import RUN_RESULTS
 from cqs.schedule.task import even_cuts
 from cqs.types import DType, Namespace
 
-__all__ = ["FileSums", "MemorySums", "OutputSums", "Sums"]
+__all__ = ["FileSums", "MemorySums", "OutputSums", "Sums", "SumsInRuns"]
 
 
 class Sums(Protocol):
@@ -114,6 +115,39 @@ class MemorySums:
             total = Partial.empty(self._xp, (*leading, *self._shape[-2:]), self._dtype, self._device)
             self._sums, self._heads = OutputSums(self._merge, self._xp, total), heads
         return self._sums
+
+
+class SumsInRuns:
+    """Sums that merge the results of a run of tasks with each other, and only then into other sums.
+
+    Each merge rounds, so one chain of thousands would lose digits. Tasks with the same queries must follow each other.
+    """
+
+    def __init__(self, merge: Merge, sums: Sums) -> None:
+        self._merge, self._sums = merge, sums
+        self._recent: dict[tuple[HeadBlock | None, Group], tuple[Strip, Partial]] = {}
+        self._n_recent = 0  # tasks
+
+    def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
+        """Merge results into the rows of their strips."""
+        for strip, partial in zip(strips, partials, strict=True):
+            xp, out = namespace_of(out=partial.out), partial.out
+            if (rows := (heads, strip.query)) in self._recent:
+                self._merge(xp, [self._recent[rows][1]], [partial])
+            else:
+                self._recent[rows] = strip, Partial.empty(xp, out.shape, out.dtype, out.device)
+                copy_into(self._recent[rows][1], partial)
+        self._n_recent += 1
+        return self._end_run() if self._n_recent == RUN_RESULTS else 0
+
+    def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
+        """Yield complete rows as the other sums do."""
+        self._end_run()
+        return self._sums.take(heads, rows)
+
+    def _end_run(self) -> int:
+        recent, self._recent, self._n_recent = self._recent, {}, 0
+        return sum(self._sums.add(heads, (strip,), [total]) for (heads, _), (strip, total) in recent.items())
 
 
 class FileSums:

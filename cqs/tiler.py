@@ -19,7 +19,7 @@ from cqs.schedule.memory import SINK_ROWS, UNSEEN_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.sources import ArrayOutput, Output, check_out
 from cqs.sources.output import check_output
-from cqs.sums import FileSums, MemorySums, OutputSums, Sums
+from cqs.sums import FileSums, MemorySums, OutputSums, Sums, SumsInRuns
 from cqs.types import Array, HeadIndex, Namespace
 from cqs.worker import TaskResult
 
@@ -100,6 +100,9 @@ class Tiler:
         has_rest = keeps_lse and (keeps_rest or sums_in_place) and not is_cupy(xp)
         self._log_sums = LogSum(lse, xp.zeros_like(lse) if has_rest else None)
         self._sums = None if plan.completes_each else self._new_sums(is_in_place)
+        if self._sums is not None and plan.merges_in_runs:
+            self._sums = SumsInRuns(KERNELS[plan.setting.kernel].merge, self._sums)
+        self._are_sums_in_place = sums_in_place
         self._sink_logits = sink_logits
         self._results = InOrder[TaskResult](plan)
 
@@ -217,7 +220,7 @@ class Tiler:
             if isinstance(partial.out, np.ndarray):
                 partial = partial.on_host()  # some engines return read-only arrays
             _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
-        if not isinstance(self._sums, OutputSums):  # else the rows are in their place
+        if not self._are_sums_in_place:  # else the rows are in their place
             place = (*((...,) if lead is None else lead), slice(rows.start, rows.stop))
             for kept, numbers in zip(self._log_sums, (partial.lse, partial.rest), strict=True):
                 if kept is not None and numbers is not None:

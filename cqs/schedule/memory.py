@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, fields, replace
 from math import prod
+from typing import NamedTuple
 
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.call_shape import CallShape
@@ -16,6 +17,7 @@ __all__ = [
     "UNSEEN_BYTES",
     "WRITE_BYTES",
     "Footprint",
+    "OpenRows",
     "SlotBytes",
     "cached_tasks",
     "footprint",
@@ -91,6 +93,21 @@ class SlotBytes:
         return self.keys + self.queries
 
 
+class OpenRows(NamedTuple):
+    """The queries whose sums are incomplete between tasks.
+
+    Parameters
+    ----------
+    most : int
+        Most of them at a time; 0 if every task completes its own queries.
+    are_in_runs : bool
+        Whether those of the current task have second sums; see `Plan.merges_in_runs`.
+    """
+
+    most: int
+    are_in_runs: bool
+
+
 def cached_tasks(workers: int, setting: Setting) -> int:
     """Return the number of tasks that a plan of W workers caches, assuming W tiles per task."""
     return _CACHED_TASKS if setting.memory is not None else max(_KEPT_TILES // workers, _CACHED_TASKS)
@@ -103,7 +120,7 @@ def objects_bytes(setting: Setting, in_flight: int, sizes: TaskSizes) -> int:
 
 
 def footprint(
-    problem: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting, rows_pending: int
+    problem: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting, pending: OpenRows
 ) -> Footprint:
     """Return the peak memory of a call. With devices, it is the peak memory of each device.
 
@@ -115,13 +132,13 @@ def footprint(
         Largest sizes of the plan's tasks.
     grain, setting : Grain, Setting
         See `Plan`.
-    rows_pending : int
-        Most queries that have incomplete sums at a time; 0 if every task completes its own queries.
+    pending : OpenRows
+        Queries with incomplete sums.
     """
     call = _Call.of(problem, sizes, grain, setting)
     if setting.devices:
-        slots = slot_bytes(problem, sizes, grain, setting, rows_pending)
-        return _on_device(problem, call, sizes, grain, setting, rows_pending, slots)
+        slots = slot_bytes(problem, sizes, grain, setting, pending)
+        return _on_device(problem, call, sizes, grain, setting, pending, slots)
     threads, in_flight = max(setting.threads, setting.in_flight), setting.in_flight
     sharing = threads if setting.has_own_threads and call.shape.is_shared else 1
     kernels = {setting.kernel, setting.computing_kernel}
@@ -133,10 +150,11 @@ def footprint(
     all_inputs = problem.input_bytes(problem.n_queries, problem.n_keys)  # upper limit of what is read at a time
     return Footprint(
         output=_output_bytes(problem, setting),
-        sums=_sums_bytes(problem, setting, call, sizes, rows_pending),
+        sums=_sums_bytes(problem, setting, call, sizes, pending.most) + result_bytes * pending.are_in_runs,
         inputs=in_flight * min(_inputs_bytes(setting, call, sizes, grain), all_inputs),
         results=result_bytes * ((1 if in_flight == 1 else 2 * in_flight) + setting.keeps_results)
-        + _merging_bytes(setting, call, sizes, grain, rows_pending)
+        + _merging_bytes(setting, call, sizes, grain, pending.most)
+        + in_flight * _run_bytes(problem, call, sizes, grain)
         + _sinks_bytes(problem, setting, call)
         + unseen,
         kernel=kernel
@@ -147,7 +165,7 @@ def footprint(
 
 
 def slot_bytes(
-    problem: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting, rows_pending: int
+    problem: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting, pending: OpenRows
 ) -> SlotBytes:
     """Return how `Footprint.inputs` of a device is split between keys and queries; see `footprint` for the parameters.
 
@@ -160,7 +178,7 @@ def slot_bytes(
     missing = most.total - least.total
     if setting.memory is None or missing == 0:
         return least
-    free_bytes = setting.memory - _on_device(problem, call, sizes, grain, setting, rows_pending, least).total
+    free_bytes = setting.memory - _on_device(problem, call, sizes, grain, setting, pending, least).total
     extra = min(max(int(free_bytes * _SHARE_FOR_SLOTS), 0), missing)
     keys = (most.keys - least.keys) * extra // missing
     return SlotBytes(least.keys + keys, least.queries + extra - keys)
@@ -185,18 +203,19 @@ def _on_device(
     sizes: TaskSizes,
     grain: Grain,
     setting: Setting,
-    rows_pending: int,
+    pending: OpenRows,
     slots: SlotBytes,
 ) -> Footprint:
     """Return the peak memory on each device: copies of inputs, the computation, and a result being copied back."""
-    result_bytes, is_summed = sizes.query_rows * call.row_bytes, setting.sums_on_device and rows_pending > 0
+    result_bytes, is_summed = sizes.query_rows * call.row_bytes, setting.sums_on_device and pending.most > 0
     joined = sizes.bundle_rows * call.query_bytes if sizes.is_bundled else 0
     return Footprint(
         output=0,
-        sums=rows_pending * call.row_bytes if is_summed else 0,
+        sums=pending.most * call.row_bytes + result_bytes * pending.are_in_runs if is_summed else 0,
         inputs=slots.total,
         results=(1 if is_summed else 2) * result_bytes
-        + _merging_bytes(setting, call, sizes, grain, rows_pending if is_summed else 0),
+        + _merging_bytes(setting, call, sizes, grain, pending.most if is_summed else 0)
+        + _run_bytes(problem, call, sizes, grain),
         kernel=scratch_bytes(setting.kernel, call.shape, grain.block_bytes, setting.changes_scores)
         + joined
         + call.part_bytes(problem, setting),
@@ -259,6 +278,11 @@ def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain
     products = min(max(2 * MERGE_BLOCK * call.wide, call.row_bytes), 2 * rows * call.row_bytes)  # at least one query
     n_heads = call.shape.n_heads
     return products + step + _MERGE_VECTORS * min(rows * n_heads, max(MERGE_ROWS, n_heads)) * call.wide
+
+
+def _run_bytes(p: AttentionProblem, call: _Call, sizes: TaskSizes, grain: Grain) -> int:
+    """Return the bytes of the second sums of a strip, if streamed keys have several runs."""
+    return sizes.bundle_rows * call.row_bytes if grain.is_streamed and p.n_keys > grain.keys_of_a_run else 0
 
 
 def _sinks_bytes(p: AttentionProblem, setting: Setting, call: _Call) -> int:

@@ -6,8 +6,8 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
 from cqs.schedule.cost import Rates, Run
 from cqs.schedule.layout import GridLayout
-from cqs.schedule.memory import Footprint, SlotBytes, footprint, slot_bytes
-from cqs.schedule.settings import Grain, Setting, n_head_blocks
+from cqs.schedule.memory import Footprint, OpenRows, SlotBytes, footprint, slot_bytes
+from cqs.schedule.settings import RUN_RESULTS, Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
 from cqs.schedule.traffic import TaskReads, Traffic, traffic
 
@@ -38,7 +38,7 @@ class Projection(ABC):
     @property
     def footprint(self) -> Footprint:
         """Peak memory of a run beyond the caller's arrays, in bytes, by purpose."""
-        return footprint(self.problem, self._sizes, self.grain, self.setting, self._rows_pending)
+        return footprint(self.problem, self._sizes, self.grain, self.setting, self._open_rows)
 
     @property
     def projected_bytes(self) -> int:
@@ -48,7 +48,7 @@ class Projection(ABC):
     @property
     def slot_bytes(self) -> SlotBytes:
         """With devices, the bytes on each device that are reserved for copies of keys and of queries."""
-        return slot_bytes(self.problem, self._sizes, self.grain, self.setting, self._rows_pending)
+        return slot_bytes(self.problem, self._sizes, self.grain, self.setting, self._open_rows)
 
     @property
     def traffic(self) -> Traffic:
@@ -59,6 +59,14 @@ class Projection(ABC):
     def completes_each(self) -> bool:
         """Whether every task completes the queries that it computes."""
         return self._rows_pending == 0
+
+    @property
+    def merges_in_runs(self) -> bool:
+        """Whether so many tasks of a grid share their queries that runs of their results are merged first."""
+        if self.strategy not in ("tiles", "tree") or self.workers <= RUN_RESULTS:
+            return False
+        p, row_groups = self.problem, 1 if self.strategy == "tree" else self.grain.row_groups
+        return self.workers > RUN_RESULTS * GridLayout(p.n_queries, p.n_keys, self.workers, row_groups).n_rows
 
     @property
     def result_dtype(self) -> str:
@@ -95,6 +103,10 @@ class Projection(ABC):
         """Most queries that have incomplete sums at a time."""
         is_in_rows = self.strategy == "tiles" and self.grain.row_groups == self.workers
         return 0 if self.strategy == "ring" or self.workers == 1 or is_in_rows else self.problem.n_queries
+
+    @property
+    def _open_rows(self) -> OpenRows:
+        return OpenRows(self._rows_pending, self.merges_in_runs)
 
     @property
     def _heaviest(self) -> float:

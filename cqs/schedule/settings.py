@@ -10,13 +10,14 @@ from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.task import HeadBlock
 
 __all__ = [
-    "BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "Grain", "Setting", "block_steps", "head_block", "largest_block",
-    "longest_axis", "n_head_blocks",
+    "BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "RUN_RESULTS", "Grain", "Setting", "block_steps", "head_block",
+    "largest_block", "longest_axis", "n_head_blocks",
 ]  # fmt: skip
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
 DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
 _LEAST_BLOCK_BYTES = 1 << 10  # so that a block has at least one row in every kernel
+RUN_RESULTS = 128  # results that are merged in one chain; each merge rounds, so thousands would lose digits
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +59,11 @@ class Grain:
     def is_streamed(self) -> bool:
         """Whether keys are read in parts while the queries stay, rather than kept until the task is done."""
         return self.keys is not None
+
+    @property
+    def keys_of_a_run(self) -> int:
+        """Number of streamed keys whose results are merged with each other, and only then with earlier ones; or 0."""
+        return RUN_RESULTS * (self.keys or 0)
 
     @property
     def divides(self) -> str:
