@@ -13,8 +13,8 @@ from cqs.caching import lazy_property
 from cqs.cuda import merge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.problem import dtype_name
+from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.memory import MERGE_ROWS
-from cqs.schedule.scratch import MERGE_BLOCK
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Namespace
 

@@ -22,7 +22,7 @@ from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import Change
 from cqs.kernels.numba.tables import FLOAT32, KINDS, places
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.block_sizes import PANEL
 
 LIFTED = 2.0**LIFT  # factor of all weights
 

@@ -10,7 +10,7 @@ from cqs.kernels import Region
 from cqs.kernels.numba.masks import without_hidden_keys
 from cqs.kernels.numba.modules import compiled
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, SlidingWindow
-from cqs.schedule.scratch import MOST_NUMBA_KEYS, PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import MOST_NUMBA_KEYS, PANEL, TILE_KEYS
 from cqs.testing import assert_exact, assert_exact_gradients
 
 N = 700

@@ -21,7 +21,7 @@ from cqs.kernels.compiled.decorators import compiled, linked
 PACKAGE = Path(cqs.__file__).parent
 PROBE = """
 from numba import int64
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.block_sizes import PANEL
 from .decorators import compiled
 
 @compiled(int64())
@@ -40,7 +40,7 @@ def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed
         return subprocess.check_output([sys.executable, "-c", code], env=env, text=True).split()
 
     assert [answer_and_hits(), answer_and_hits()] == [["64", "0"], ["64", "1"]]
-    with (copy / "schedule" / "scratch.py").open("a") as file:
+    with (copy / "schedule" / "block_sizes.py").open("a") as file:
         file.write("PANEL = 128\n")
     assert answer_and_hits() == ["128", "0"]
     assert sorted(path.suffix for path in tmp_path.glob("cache/*/*")) == [".nbc", ".nbi"]  # the old version is gone
@@ -54,7 +54,7 @@ def test_a_function_is_compiled_again_if_a_zip_file_of_cqs_has_changed(tmp_path:
         with ZipFile(tmp_path / "cqs.zip", "w") as archive:
             archive.writestr("cqs/kernels/compiled/probe.py", PROBE)
             for path in PACKAGE.rglob("*.py"):
-                change = f"PANEL = {panel}\n" if path.name == "scratch.py" else ""
+                change = f"PANEL = {panel}\n" if path.name == "block_sizes.py" else ""
                 archive.writestr(path.relative_to(PACKAGE.parent).as_posix(), path.read_text("utf-8") + change)
         assert int(subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path)) == panel
 

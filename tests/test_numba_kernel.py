@@ -26,8 +26,9 @@ from cqs.kernels.numba.kernel import attend
 from cqs.masks import Causal, Dense, NoMask, Predicate, Sinks, SlidingWindow
 from cqs.partial import Partial
 from cqs.schedule import call_shape
+from cqs.schedule.block_sizes import numba_block
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import numba_block, scratch_bytes
+from cqs.schedule.scratch import scratch_bytes
 from cqs.testing import assert_exact
 
 BLOCK_BYTES = 64 << 10  # small, so that calls of a few hundred tokens have many blocks

@@ -23,7 +23,7 @@ from cqs.kernels.numba.cut import CallCut, cut_of
 from cqs.kernels.numba.rounds import Alone, Round, Rounds, rounds_of
 from cqs.kernels.numba.tables import Tables
 from cqs.masks import Causal, Dense, SlidingWindow
-from cqs.schedule.scratch import MOST_ITEMS
+from cqs.schedule.block_sizes import MOST_ITEMS
 
 
 def table_of(n_blocks: int) -> Tables:

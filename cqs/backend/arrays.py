@@ -25,7 +25,7 @@ from cqs.backend.subnormals import are_lost, with_subnormals
 from cqs.checks import refuse_ref
 from cqs.errors import BackendError
 from cqs.machine import available_cpus
-from cqs.schedule.scratch import MERGE_BLOCK
+from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.stacks import stack_cuts
 from cqs.types import Array, DType, Namespace
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.schedule.scratch import LINE_BYTES
+from cqs.schedule.block_sizes import LINE_BYTES
 
 __all__ = ["Workspace"]
 

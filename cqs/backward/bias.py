@@ -8,8 +8,8 @@ from typing import Self
 
 from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.schedule import Bundle, HeadBlock
+from cqs.schedule.block_sizes import MOST_HEAD_SUMS
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import MOST_HEAD_SUMS
 from cqs.scores import Relative, numbers_of
 from cqs.types import Array
 

@@ -5,17 +5,15 @@ from math import prod
 
 from cqs.backward.candidate import GradientCandidate
 from cqs.problem import DTYPES
-from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import (
+from cqs.schedule.block_sizes import (
     BACKWARD_SHARES,
     BACKWARD_TABLES,
     MERGE_BLOCK,
-    UNIT_BYTES,
-    backward_bytes,
     backward_table_bytes,
-    mask_bytes,
     shared_table_bytes,
 )
+from cqs.schedule.call_shape import CallShape
+from cqs.schedule.scratch import UNIT_BYTES, backward_bytes, mask_bytes
 from cqs.schedule.settings import block_steps, largest_block
 from cqs.schedule.stacks import BlockSizes
 from cqs.second_pass.budget import SLOWDOWNS

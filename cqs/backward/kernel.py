@@ -31,7 +31,7 @@ from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.hidden import window_of
 from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
-from cqs.schedule.scratch import blockwise_block
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative
 from cqs.types import Array, Booleans, DType, Namespace

@@ -31,8 +31,7 @@ from cqs.kernels.numba.scores import Changes, is_compiled
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
-from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import (
+from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
     BACKWARD_SHARES,
     LONGEST_VECTOR,
@@ -41,6 +40,7 @@ from cqs.schedule.scratch import (
     backward_table_bytes,
     shared_table_bytes,
 )
+from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Booleans, Integers
 

@@ -23,7 +23,7 @@ from cqs.kernels.numba.heads import Index, Variation
 from cqs.kernels.numba.scores import offsets_of
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import Tables
-from cqs.schedule.scratch import BACKWARD_SHARES, MOST_HEAD_SUMS, MOST_ITEMS
+from cqs.schedule.block_sizes import BACKWARD_SHARES, MOST_HEAD_SUMS, MOST_ITEMS
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 

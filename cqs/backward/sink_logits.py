@@ -9,7 +9,7 @@ from cqs.broadcasting import broadcasts
 from cqs.errors import DTypeError, ShapeError
 from cqs.kernels.recomputed_weights import unseeing
 from cqs.problem import DTYPES, dtype_name
-from cqs.schedule.scratch import MERGE_BLOCK
+from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace
 from cqs.units import parse_bytes

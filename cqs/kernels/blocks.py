@@ -11,9 +11,9 @@ from itertools import accumulate, pairwise
 from math import prod
 
 from cqs.kernels.region import Region
+from cqs.schedule.block_sizes import LEAST_STEP
 from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import LEAST_STEP
 from cqs.schedule.task import even_cuts
 
 __all__ = [

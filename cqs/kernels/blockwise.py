@@ -13,7 +13,7 @@ from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.partial import Partial, copy_into, merge_into
 from cqs.problem import DTYPES, dtype_name
-from cqs.schedule.scratch import blockwise_block
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace

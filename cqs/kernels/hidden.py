@@ -9,7 +9,8 @@ import numpy as np
 from cqs.masks import Coverage, Mask
 from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS
 from cqs.masks.spans import FEW_SPANS, pairs_of
-from cqs.schedule.scratch import PAIR_BYTES, SCATTERED_PAIRS, pairs_at_once
+from cqs.schedule.block_sizes import SCATTERED_PAIRS, pairs_at_once
+from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers
 

@@ -27,8 +27,8 @@ from cqs.kernels.stacked import StackRegions
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
+from cqs.schedule.block_sizes import LEAST_MASKED_ROWS, LEAST_STEP, UnitShape, joined_keys, numpy_rows, numpy_unit
 from cqs.schedule.call_shape import LEAST_UNITS, CallShape
-from cqs.schedule.scratch import LEAST_MASKED_ROWS, LEAST_STEP, UnitShape, joined_keys, numpy_rows, numpy_unit
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.stacks import Stack, is_short, matrices_of, query_heads, stack_cuts
 from cqs.schedule.task import even_cuts, head_in_problem

@@ -11,7 +11,7 @@ from cqs.kernels.region import Region
 from cqs.masks import And, Dense, Mask, Random
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.spans import pairs_of
-from cqs.schedule.scratch import pairs_at_once
+from cqs.schedule.block_sizes import pairs_at_once
 from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans

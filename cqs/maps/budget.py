@@ -7,8 +7,9 @@ from typing import NamedTuple, Self
 from cqs.maps.bins import Bins
 from cqs.maps.kernel import BINS_AT_ONCE, map_block, most_together
 from cqs.problem import DTYPES
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import blockwise_block, mask_bytes
+from cqs.schedule.scratch import mask_bytes
 from cqs.schedule.settings import largest_block
 from cqs.second_pass.budget import SLOWDOWNS, PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW

@@ -14,7 +14,7 @@ from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.maps.bins import block_index, distinct
-from cqs.schedule.scratch import blockwise_block
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.stacks import matrices_of
 from cqs.schedule.task import even_cuts

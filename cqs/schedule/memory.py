@@ -5,8 +5,9 @@ from math import prod
 from typing import NamedTuple
 
 from cqs.problem import DTYPES, AttentionProblem
+from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import MERGE_BLOCK, scratch_bytes
+from cqs.schedule.scratch import scratch_bytes
 from cqs.schedule.settings import Grain, Setting
 from cqs.schedule.sizes import TaskSizes
 from cqs.units import format_bytes

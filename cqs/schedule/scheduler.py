@@ -9,11 +9,11 @@ from cqs.machine import available_cpus
 from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
+from cqs.schedule.block_sizes import PANEL
 from cqs.schedule.budget import Candidate, best_within, cover_size, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
-from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread

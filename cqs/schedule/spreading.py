@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
+from cqs.schedule.block_sizes import PANEL
 from cqs.schedule.call_shape import effort
 from cqs.schedule.chunks import blocks_of_chunk
 from cqs.schedule.layout import GridLayout
-from cqs.schedule.scratch import PANEL
 from cqs.schedule.settings import Grain, Setting, largest_block, n_head_blocks
 from cqs.schedule.traffic import estimated_reads
 

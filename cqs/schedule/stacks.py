@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.call_shape import LEAST_UNITS, SHARED_FLOPS, CallShape, effort
-from cqs.schedule.scratch import blockwise_block
 from cqs.schedule.task import even_cuts
 
 __all__ = [

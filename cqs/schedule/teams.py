@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from cqs.problem import AttentionProblem
+from cqs.schedule.block_sizes import MOST_BLOCK_ROWS, numba_block
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import MOST_BLOCK_ROWS, numba_block
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
 

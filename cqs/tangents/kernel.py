@@ -37,7 +37,7 @@ from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.hidden import Hidden
 from cqs.kernels.recomputed_weights import Blocks, set_hidden, unseeing
-from cqs.schedule.scratch import blockwise_block
+from cqs.schedule.block_sizes import blockwise_block
 from cqs.types import Array, Booleans, DType
 
 __all__ = ["Head", "Rows", "add_gradient_tangents", "add_output_tangents"]

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numba.extending import register_jitable
 
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .amx import multiply_pieces
 from .decorators import inlined

@@ -11,7 +11,7 @@ import numpy as np
 from numba import boolean, int32, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import LONGEST_VECTOR, PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import LONGEST_VECTOR, PANEL, TILE_KEYS
 
 from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from numba import boolean, int64, types, void
 
-from cqs.schedule.scratch import PAGE_KEYS
+from cqs.schedule.block_sizes import PAGE_KEYS
 
 from .decorators import compiled, linked
 from .functions import LIFT

@@ -6,7 +6,7 @@ import numpy as np
 from numba import boolean, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import TILE_KEYS
+from cqs.schedule.block_sizes import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked

@@ -13,7 +13,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
-from cqs.schedule.scratch import TILE_KEYS
+from cqs.schedule.block_sizes import TILE_KEYS
 
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND

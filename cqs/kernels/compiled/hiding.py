@@ -8,7 +8,7 @@ from numba import boolean, int64, types, void
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BOUNDED, FLAGGED
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.block_sizes import PANEL
 
 from .decorators import compiled, linked
 from .number import ITEM, as_real

@@ -6,7 +6,7 @@ import numpy as np
 from numba import int64, types, void
 from numba.extending import register_jitable
 
-from cqs.schedule.scratch import TILE_KEYS
+from cqs.schedule.block_sizes import TILE_KEYS
 
 from .decorators import compiled_for_amx, inlined
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where

@@ -22,7 +22,7 @@ __all__ = ["QuickCache"]
 # the files of `cqs` that compiled code is made of, including those that it takes constants and types from
 _SOURCES = (
     "kernels/compiled/*.py", "kernels/numba/scores.py", "kernels/numba/tables.py", "masks/random_pairs.py",
-    "schedule/scratch.py",
+    "schedule/block_sizes.py",
 )  # fmt: skip
 
 

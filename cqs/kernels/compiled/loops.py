@@ -13,7 +13,7 @@ from numba.extending import register_jitable
 from numba.types import UniTuple
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room

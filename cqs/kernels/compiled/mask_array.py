@@ -12,7 +12,7 @@ from numba import boolean, int64, types, void
 from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
 from numba.extending import intrinsic, register_jitable
 
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import linked
 from .number import ITEM, as_real

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from numba import int64, types
 from numba.extending import register_jitable
 
-from cqs.schedule.scratch import TILE_WIDTH
+from cqs.schedule.block_sizes import TILE_WIDTH
 
 from .reading import ROW, padded
 

@@ -9,7 +9,7 @@ from llvmlite import ir
 from numba import boolean, int64, types
 from numba.extending import intrinsic, register_jitable
 
-from cqs.schedule.scratch import TILE_WIDTH
+from cqs.schedule.block_sizes import TILE_WIDTH
 
 from .decorators import compiled_for_amx
 from .number import ITEM

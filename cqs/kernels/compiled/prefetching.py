@@ -10,7 +10,7 @@ from numba import int64, void
 from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
-from cqs.schedule.scratch import LINE_BYTES
+from cqs.schedule.block_sizes import LINE_BYTES
 
 from .reading import is_contiguous
 

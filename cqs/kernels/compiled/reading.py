@@ -7,7 +7,7 @@ from numba import int64, types, void
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
-from cqs.schedule.scratch import LINE_BYTES, PANEL
+from cqs.schedule.block_sizes import LINE_BYTES, PANEL
 
 from .decorators import compiled, linked, of_vectors
 from .number import ITEM, OWN_KIND, REAL, as_real

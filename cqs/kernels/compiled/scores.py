@@ -4,7 +4,7 @@ import numpy as np
 from numba import boolean, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.scratch import LINE_BYTES, PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import LINE_BYTES, PANEL, TILE_KEYS
 
 from .decorators import inlined, linked
 from .functions import tanh

@@ -4,7 +4,7 @@ import numpy as np
 from numba import boolean, int64, void
 from numba.extending import register_jitable
 
-from cqs.schedule.scratch import PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
 from .dots import SCORE_ROW, are_few, is_of_few, score_few

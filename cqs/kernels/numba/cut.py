@@ -19,8 +19,8 @@ from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
+from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, PANEL, NumbaBlock, numba_block
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, PANEL, NumbaBlock, numba_block
 from cqs.types import Integers
 
 __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]

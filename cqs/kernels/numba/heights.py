@@ -7,8 +7,8 @@ import numpy as np
 from cqs.kernels.numba.layers import FEW_LAYERS, costs_of, layered_cases, n_layers
 from cqs.kernels.region import Region
 from cqs.masks.algebra import cases_of
+from cqs.schedule.block_sizes import BACKWARD_LANES, LEAST_STEP, LONGEST_VECTOR
 from cqs.schedule.call_shape import may_scatter
-from cqs.schedule.scratch import BACKWARD_LANES, LEAST_STEP, LONGEST_VECTOR
 
 __all__ = ["least_rows", "most_rows"]
 

@@ -32,7 +32,7 @@ from cqs.kernels.numpy_threads import Unit
 from cqs.kernels.region import Region
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
-from cqs.schedule.scratch import careful_bytes
+from cqs.schedule.block_sizes import careful_bytes
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers

@@ -12,7 +12,7 @@ from cqs.masks.algebra import cases_of
 from cqs.masks.cases import Cases
 from cqs.masks.runs import MOST_GAP
 from cqs.masks.spans import FEW_SPANS
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.block_sizes import PANEL
 from cqs.types import Integers
 
 __all__ = ["FEW_LAYERS", "costs_of", "hulls_of", "layered_cases", "layers_of", "n_layers"]

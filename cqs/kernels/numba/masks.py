@@ -12,7 +12,7 @@ from cqs.kernels.region import Region
 from cqs.masks import And, Coverage, Dense, Mask
 from cqs.masks.algebra import intersection
 from cqs.masks.random_pairs import RandomPairs
-from cqs.schedule.scratch import PANEL
+from cqs.schedule.block_sizes import PANEL
 from cqs.scores import Scores
 from cqs.types import Booleans
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from cqs.backend.threads import raise_if_stopped
 from cqs.kernels.numba.tables import Tables
-from cqs.schedule.scratch import MOST_ITEMS
+from cqs.schedule.block_sizes import MOST_ITEMS
 from cqs.types import Integers
 
 __all__ = ["Alone", "Round", "Rounds", "round_of_masks", "rounds_of"]

@@ -18,7 +18,7 @@ from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
-from cqs.schedule.scratch import TILE_KEYS, pairs_at_once
+from cqs.schedule.block_sizes import TILE_KEYS, pairs_at_once
 from cqs.types import Booleans, Integers
 
 __all__ = ["BlockTables"]
