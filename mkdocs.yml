@@ -75,6 +75,7 @@ nav:
       - Experiments of your own: how-to/experiments.md
   - What it does: features.md
   - Speed: speed.md
+  - Accuracy: accuracy.md
   - When CQS wins: when-cqs-wins.md
   - Lessons:
       - notebooks/index.md

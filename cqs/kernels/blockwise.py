@@ -1,6 +1,6 @@
 """Attention block by block, for any array-API library."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from math import prod
 
@@ -20,8 +20,6 @@ from cqs.types import Array, Namespace
 
 __all__ = ["attend"]
 
-Pieces = Sequence[range]  # the columns of a block
-
 
 def attend(
     q: Array,
@@ -34,8 +32,9 @@ def attend(
 ) -> Partial:
     """Compute attention in blocks, by default of 512 queries by 1024 keys for each head; never a T x S array.
 
-    Each block gives a partial result, and these are merged in pairs. See `cqs.kernels.Attend` for the arguments.
-    `threads` has no effect: the array library uses its own threads.
+    Each block gives a partial result. These are merged in pairs, and then in pairs of pairs, so that a number is
+    rounded log2(n) times, and not n times. See `cqs.kernels.Attend` for the arguments. `threads` has no effect: the
+    array library uses its own threads.
     """
     xp = namespace_of(q=q)
     dtype = dtype_of(xp, DTYPES[dtype_name(q)].accumulator)
@@ -51,41 +50,35 @@ def attend(
         block = slice(rows.start, rows.stop)
         q_rows = xp.reshape(q[..., block, :], (*batch, G, H // G, len(rows), D))
         q_rows = xp.astype(q_rows, dtype) * for_q
-        if blocks := column_blocks(region, rows, most_columns):
-            attend_block = partial(_attend_block, xp, q_rows, chunks, for_scores, region, rows)
-            copy_into(split.at(..., block), _merged_in_pairs(xp, attend_block, blocks))
+        waiting: list[Partial] = []  # after n blocks, one result for each binary digit 1 of n
+        for n, pieces in enumerate(column_blocks(region, rows, most_columns), 1):
+            k = xp.astype(_gather(xp, [chunk.k for chunk in chunks], pieces), dtype)
+            v = xp.astype(_gather(xp, [chunk.v for chunk in chunks], pieces), dtype)
+            scores = q_rows @ xp.matrix_transpose(k)[..., None, :, :]  # (*B, G, H/G, rows, columns)
+            if for_scores != 1:
+                scores = scores * for_scores
+            region.change(xp, scores, rows, pieces)
+            region.hide(xp, scores, rows, pieces)
+            weights, sums = softmax_parts(xp, scores)
+            out = weighted_sum(xp, weights, v[..., None, :, :], partial(region.visible, rows, pieces))
+            waiting.append(Partial(out, *sums))
+            _merge_last(xp, waiting, n.bit_count())
+        if waiting:
+            _merge_last(xp, waiting, 1)
+            copy_into(split.at(..., block), waiting[0])
         advance(prod(q_rows.shape[:-1]))
     lse, rest = (x if x is None else xp.reshape(x, (*batch, H, T)) for x in (split.lse, split.rest))
     return Partial(xp.reshape(split.out, (*batch, H, T, E)), lse, rest)
 
 
-def _merged_in_pairs(xp: Namespace, attend_block: Callable[[Pieces], Partial], blocks: Sequence[Pieces]) -> Partial:
-    """Return the result of all blocks. A number passes through log2(n) merges, where a chain would round it n times."""
-    if len(blocks) == 1:
-        return attend_block(blocks[0])
-    half = len(blocks) // 2
-    first, second = (_merged_in_pairs(xp, attend_block, some) for some in (blocks[:half], blocks[half:]))
-    merge_into(xp, [first], [second])
-    return first
+def _merge_last(xp: Namespace, partials: list[Partial], n_left: int) -> None:
+    """Merge the last result into the one before it, until so many are left."""
+    while len(partials) > n_left:
+        last = partials.pop()
+        merge_into(xp, [partials[-1]], [last])
 
 
-def _attend_block(
-    xp: Namespace, q: Array, chunks: Sequence[KeyChunk], scale: float, region: Region, rows: range, pieces: Pieces
-) -> Partial:
-    """Return the result of some rows, whose queries are `(*B, G, H/G, rows, D)`, over some columns."""
-    raise_if_stopped()
-    k = xp.astype(_gather(xp, [chunk.k for chunk in chunks], pieces), q.dtype)
-    v = xp.astype(_gather(xp, [chunk.v for chunk in chunks], pieces), q.dtype)
-    scores = q @ xp.matrix_transpose(k)[..., None, :, :]  # (*B, G, H/G, rows, columns)
-    if scale != 1:
-        scores = scores * scale
-    region.change(xp, scores, rows, pieces)
-    region.hide(xp, scores, rows, pieces)
-    weights, sums = softmax_parts(xp, scores)
-    return Partial(weighted_sum(xp, weights, v[..., None, :, :], partial(region.visible, rows, pieces)), *sums)
-
-
-def _gather(xp: Namespace, arrays: Sequence[Array], pieces: Pieces) -> Array:
+def _gather(xp: Namespace, arrays: Sequence[Array], pieces: Sequence[range]) -> Array:
     """Concatenate the keys (or values) of some columns; a view if they are adjacent in one array."""
     places = in_chunks(pieces, [array.shape[-2] for array in arrays])
     parts = [arrays[n][..., part.start : part.stop, :] for n, part in places]
