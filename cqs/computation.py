@@ -16,7 +16,7 @@ from cqs.kernels import Attend, KeyChunk, Region, attend_per_head
 from cqs.kernels.in_place import attend_in_place
 from cqs.kernels.registry import merge_for
 from cqs.masks import Coverage, Mask
-from cqs.partial import Partial, RowRuns, copy_into, merge_into
+from cqs.partial import Partial, RowRuns, clear, copy_into, merge_into
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, Strip, Task, divide
 from cqs.schedule.task import Read, parts_of
@@ -103,29 +103,30 @@ class Computation:
 
     def _compute_strip(self, task: Task, strip: Strip, feed: Feed) -> Partial:
         """Hold the queries of a strip, read its keys part by part, and merge the results; see `Grain.keys_of_a_run`."""
-        group, most_keys, run_keys = strip.query, self.grain.keys, self.grain.keys_of_a_run
-        assert most_keys is not None
-        parts = (part for key in strip.keys for part in parts_of(key, most_keys))
+        assert self.grain.keys is not None
+        group, parts = strip.query, (part for key in strip.keys for part in parts_of(key, self.grain.keys))
         queries: Array = feed.take(Read("queries", group, task.heads), task.index)
         try:
-            total = None
-            for _, run in groupby(parts, lambda part: part.start // run_keys):
-                recent = self._compute_run(task, group, queries, run, feed)
-                if total is None:
-                    total = recent
-                else:
-                    for local in (_within(group, rows) for rows in self._parts_of_rows(group)):
-                        self._merge(total.at(..., local), recent.at(..., local))
-                del recent
-            return total or self._empty_sums(queries)
+            total = self._empty_sums(queries)
+            if not self.grain.has_runs(self.problem.n_keys):
+                self._compute_run(task, group, queries, parts, feed, total)
+                return total
+            recent = self._empty_sums(queries)
+            for _, run in groupby(parts, lambda part: part.start // self.grain.keys_of_a_run):
+                self._compute_run(task, group, queries, run, feed, recent)
+                for rows in self._parts_of_rows(group):
+                    self._merge(total.at(..., _within(group, rows)), recent.at(..., _within(group, rows)))
+                clear(recent)
+            return total
         finally:
             held = [queries]
             del queries
             _let_go(feed, held)
 
-    def _compute_run(self, task: Task, group: Group, queries: Array, parts: Iterable[Group], feed: Feed) -> Partial:
-        """Return the result of a group of queries over some parts of keys, which are read one after the other."""
-        total = self._empty_sums(queries)
+    def _compute_run(
+        self, task: Task, group: Group, queries: Array, parts: Iterable[Group], feed: Feed, total: Partial
+    ) -> None:
+        """Read some parts of keys one after the other, and merge their results into an empty total."""
         begun: set[Group] = set()  # parts of the queries that have a result
         for part in parts:
             chunk = self._take_keys(task, part, feed)
@@ -136,14 +137,16 @@ class Computation:
                         continue
                     local = _within(group, seeing)
                     partial = self._compute_part(task, Strip(seeing, (part,)), queries[..., local, :], chunk)
-                    (self._merge if rows in begun else copy_into)(total.at(..., local), partial)
+                    if rows in begun:
+                        self._merge(total.at(..., local), partial)
+                    else:
+                        copy_into(total.at(..., local), partial)
                     begun.add(rows)
                     del partial
             finally:
                 held: list[Array] = [] if chunk is None else [chunk]
                 del chunk
                 _let_go(feed, held)
-        return total
 
     def _parts_of_rows(self, group: Group) -> Iterator[Group]:
         return parts_of(group, self.grain.rows or len(group))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from math import prod
+from math import inf, prod
 from typing import Any, NamedTuple, Self, overload
 
 import numpy as np
@@ -23,6 +23,7 @@ __all__ = [
     "Merge",
     "Partial",
     "RowRuns",
+    "clear",
     "copy_into",
     "log_sum",
     "merge",
@@ -246,6 +247,13 @@ def copy_into(total: Partial, part: Partial) -> None:
     total.out[...], total.lse[...] = part.out, part.lse
     if total.rest is not None:
         total.rest[...] = part.rest
+
+
+def clear(partial: Partial) -> None:
+    """Make a partial result empty, in place."""
+    partial.out[...], partial.lse[...] = 0, -inf
+    if partial.rest is not None:
+        partial.rest[...] = 0
 
 
 def _side_by_side(xp: Namespace, partials: Sequence[Partial]) -> LogSum:

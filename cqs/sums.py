@@ -118,7 +118,7 @@ class MemorySums:
 
 
 class SumsInRuns:
-    """Sums that merge the results of a run of tasks with each other, and only then into other sums.
+    """Sums that merge the results of a run of tasks with each other, and only then into other sums in memory.
 
     Each merge rounds, so one chain of thousands would lose digits. Tasks with the same queries must follow each other.
     """
@@ -138,16 +138,19 @@ class SumsInRuns:
                 self._recent[rows] = strip, Partial.empty(xp, out.shape, out.dtype, out.device)
                 copy_into(self._recent[rows][1], partial)
         self._n_recent += 1
-        return self._end_run() if self._n_recent == RUN_RESULTS else 0
+        if self._n_recent == RUN_RESULTS:
+            self._end_run()
+        return 0
 
     def take(self, heads: HeadBlock | None, rows: range) -> Iterator[tuple[range, Partial, int]]:
         """Yield complete rows as the other sums do."""
         self._end_run()
         return self._sums.take(heads, rows)
 
-    def _end_run(self) -> int:
-        recent, self._recent, self._n_recent = self._recent, {}, 0
-        return sum(self._sums.add(heads, (strip,), [total]) for (heads, _), (strip, total) in recent.items())
+    def _end_run(self) -> None:
+        for (heads, _), (strip, total) in self._recent.items():
+            self._sums.add(heads, (strip,), [total])
+        self._recent, self._n_recent = {}, 0
 
 
 class FileSums:

@@ -5,6 +5,7 @@ which are all rounded in the same direction, and results in closed form. Small b
 """
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tracemalloc import get_traced_memory
 from typing import Any
@@ -17,6 +18,7 @@ from hypothesis import strategies as st
 from slow_device import SlowDevice
 
 import cqs
+from cqs.errors import BudgetError
 from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.masks import Mask, Ranges
 from cqs.schedule import Grain
@@ -100,7 +102,7 @@ def test_thousands_of_parts_of_a_file_pass_the_check(kernel: str, tmp_path: Path
     paths = [tmp_path / "k.npy", tmp_path / "v.npy"]
     for path, array in zip(paths, (k, v), strict=True):
         np.save(path, array)
-    with pytest.raises(cqs.errors.BudgetError) as refused:
+    with pytest.raises(BudgetError) as refused:
         cqs.plan(q, *paths, memory=1, workers=1, kernel=kernel)
     options: dict[str, Any] = {"memory": refused.value.least_bytes, "workers": 1, "kernel": kernel}
     assert cqs.plan(q, *paths, **options).grain.keys == 128
@@ -145,3 +147,13 @@ def test_plans_count_the_second_sums(W: int, grain: Grain) -> None:
     with tracing():
         by_steps(plan, qkv, out)
         assert 2 * out.nbytes < get_traced_memory()[1] <= plan.projected_bytes
+
+
+def test_larger_parts_are_taken_if_that_saves_the_second_sums(tmp_path: Path) -> None:
+    np.lib.format.open_memmap(path := tmp_path / "x.npy", "w+", np.float32, (1, 20_000, 128))
+    plan_for = partial(cqs.plan, path, path, path, workers=1, strategy="tiles", out=tmp_path / "out.npy")
+    with pytest.raises(BudgetError) as refused:
+        plan_for(memory=1)
+    assert not plan_for(memory=refused.value.least_bytes).grain.has_runs(20_000)
+    with pytest.raises(BudgetError):
+        plan_for(memory=refused.value.least_bytes - 1)

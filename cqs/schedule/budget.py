@@ -161,8 +161,8 @@ def best_within(
 
     for strategy, variant in product(strategies, _fewer(setting)):
         groups = _groups(problem, strategy, variant)
-        if groups[-1][-1].first_within(enough, workers) is None:  # too many threads for this memory
-            continue
+        if all(group[-1].first_within(enough, workers) is None for group in _leanest(problem, groups)):
+            continue  # too many threads for this memory
         for family in (family for group in groups if is_worth_a_try(group) for family in group):
             least = family.first_within(memory, workers)
             if least is not None:
@@ -226,7 +226,7 @@ class _Family:
 def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[list[_Family]]:
     """Return the families of candidates with these threads, in groups with the same speed, the fastest first.
 
-    The last family of a group needs the least memory, and so does the last group.
+    The last family of a group needs the least memory.
     """
     on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
     levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
@@ -234,6 +234,16 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
     of_heads = head_choices(problem, setting)
     ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(of_heads, spilling)]
     return [[_Family(choices, _maker(problem, strategy, heads, level, way)) for heads, way in ways] for level in levels]
+
+
+def _leanest(problem: AttentionProblem, groups: list[list[_Family]]) -> Iterator[list[_Family]]:
+    """Yield the groups that may need the least memory: the last, and the last whose queries need no second sums."""
+    for group in reversed(groups):
+        has_runs = group[0].at(1).grain.has_runs(problem.n_keys)
+        if group is groups[-1] or not has_runs:
+            yield group
+        if not has_runs:
+            return
 
 
 def settings_within(problem: AttentionProblem, strategy: str, setting: Setting) -> Iterator[Setting]:
@@ -341,7 +351,8 @@ def too_small(
     ways += (
         family.at(W)
         for strategy, variant in product(strategies, _fewer(setting))
-        for family in _groups(problem, strategy, variant)[-1]
+        for group in _leanest(problem, _groups(problem, strategy, variant))
+        for family in group
         for W in (_spread(family.choices) if workers is None else (workers,))
     )
     least_bytes, least = min(((x.projected_bytes, x) for x in ways), key=itemgetter(0))

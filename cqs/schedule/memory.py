@@ -212,7 +212,7 @@ def _on_device(
     joined = sizes.bundle_rows * call.query_bytes if sizes.is_bundled else 0
     return Footprint(
         output=0,
-        sums=pending.most * call.row_bytes + result_bytes * pending.are_in_runs if is_summed else 0,
+        sums=(pending.most * call.row_bytes + result_bytes * pending.are_in_runs) if is_summed else 0,
         inputs=slots.total,
         results=(1 if is_summed else 2) * result_bytes
         + _merging_bytes(setting, call, sizes, grain, pending.most if is_summed else 0)
@@ -283,7 +283,7 @@ def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain
 
 def _run_bytes(p: AttentionProblem, call: _Call, sizes: TaskSizes, grain: Grain) -> int:
     """Return the bytes of the second sums of a strip, if streamed keys have several runs."""
-    return sizes.bundle_rows * call.row_bytes if grain.is_streamed and p.n_keys > grain.keys_of_a_run else 0
+    return sizes.bundle_rows * call.row_bytes if grain.has_runs(p.n_keys) else 0
 
 
 def _sinks_bytes(p: AttentionProblem, setting: Setting, call: _Call) -> int:
