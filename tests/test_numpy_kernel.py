@@ -1,9 +1,12 @@
 """The NumPy kernel by itself: strips that share a call copy their keys once, and ignore foreign groups."""
 
+from dataclasses import replace
 from itertools import accumulate
+from tracemalloc import get_traced_memory
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 from kernel_calls import arrays_of, strips
@@ -14,6 +17,7 @@ from cqs.kernels.numpy_threads import Call, attend
 from cqs.kernels.numpy_unit import _exponentiate
 from cqs.masks import NoMask, Ranges
 from cqs.partial import Partial
+from cqs.schedule.scratch import scratch_bytes
 from cqs.testing import assert_exact
 
 BLOCK_BYTES = 64 << 10  # small, so that calls of a few hundred tokens have many blocks
@@ -123,3 +127,13 @@ def test_many_subnormal_weights_become_zero_unless_values_differ_widely(
         _exponentiate(weights, [np.full((shape[1], 3), value, np.float32)])
     assert weights.all() == are_kept
     assert (weights[:, 1::2] == 1).all()
+
+
+@pytest.mark.parametrize(("T", "E", "block_bytes"), [(512, 128, 1 << 18), (128, 1024, 1 << 20)])
+def test_infinite_values_need_no_more_memory_than_is_planned(T: int, E: int, block_bytes: int) -> None:
+    q, k, v = (np.ones((1, n, width), np.float32) for n, width in ((T, 8), (4400, 8), (4400, E)))
+    v[:, ::500] = np.inf
+    call = Call.of(q, [KeyChunk(k, v)], 0.3, None, block_bytes)
+    with traced():
+        call.computed(threads=1)
+        assert get_traced_memory()[1] <= scratch_bytes("numpy", replace(call.shape, is_gathered=False), block_bytes)

@@ -47,6 +47,7 @@ _FLAT = 64  # columns for each row; from there on, all rows are checked
 _KEYS_A_SUBNORMAL = 16  # keys whose values can be checked in the time that one subnormal weight may cost
 _LOOKED_AT = 1 << 14  # values that are checked at a time
 _SOME_KEYS = 64  # most keys whose values are not finite, that are added at a time
+_ARRAYS_OF_ROWS = 10  # that `sum_of_not_finite` may hold, with room for those of keys
 _FEW_VALUES = 1024  # numbers whose copies are too small to count
 _ALIKE = 2.0**30  # tiny weights are negligible if all values are between 2^-30 and 2^30
 
@@ -221,7 +222,7 @@ def _running_maximum(
         out *= rescale[..., None]
         earlier.rescale(rescale)
         if is_careful:
-            _weigh(weights, (_finite(piece) * factor for piece in values), out, product, adds=True)
+            _weigh(weights, (_finite(piece, factor) for piece in values), out, product, adds=True)
             _add_what_is_not_finite(out, weights, values, load.visible(n))
         else:
             _weigh(weights, values, out, product, adds=True)
@@ -244,7 +245,10 @@ def _weigh(weights: Floats, values: Iterable[Floats], out: Floats, product: Floa
 
 def _add_what_is_not_finite(out: Floats, weights: Floats, values: Sequence[Floats], visible: Booleans) -> None:
     """Add infinite and NaN values to the rows that see them, and to no other row."""
-    first, step = 0, max(_LOOKED_AT // max(out.shape[-1], _SOME_KEYS), 1)  # rows at a time, to save memory
+    # the arrays for so many rows take no more than a copy of the values and a byte for each weight, or very little
+    room = weights.shape[-1] * out.shape[-1] + weights.size // weights.itemsize
+    numbers = min(max(room // _ARRAYS_OF_ROWS, _FEW_VALUES), _LOOKED_AT)
+    first, step = 0, max(numbers // max(out.shape[-1], _SOME_KEYS), 1)
     for piece in values:
         # the copies of so many keys take no more than those of the piece, or very little
         at_once = min(max(piece.shape[-2] // 4, _FEW_VALUES // piece.shape[-1], 1), _SOME_KEYS)
@@ -262,6 +266,8 @@ def _add_what_is_not_finite(out: Floats, weights: Floats, values: Sequence[Float
         first += piece.shape[-2]
 
 
-def _finite(values: Floats) -> Floats:
-    """Return the values with infinities and NaNs replaced by 0."""
-    return np.where(np.isfinite(values), values, 0).astype(values.dtype, copy=False)
+def _finite(values: Floats, factor: float) -> Floats:
+    """Return the values times a factor, with infinities and NaNs replaced by 0."""
+    finite = np.where(np.isfinite(values), values, 0).astype(values.dtype, copy=False)
+    finite *= factor
+    return finite
