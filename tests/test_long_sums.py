@@ -1,7 +1,7 @@
 """Rounding errors hardly grow with the number of keys, or of the partial results that are merged.
 
-`assert_exact` cannot show this, since the errors of the plain formula do grow. The problems here have equal terms,
-which are all rounded in the same direction, and results in closed form. Small blocks stand in for millions of keys.
+The errors of the plain formula do grow, so the first tests compare with results in closed form. Their terms are equal,
+and all rounded in the same direction. Small blocks stand in for millions of keys.
 """
 
 from dataclasses import replace
@@ -45,7 +45,8 @@ def test_many_small_weights_beside_a_large_one_add_up(name: str, S: int, sink: i
     q, k, v = with_sink(S, 16, sink, score, dtype)
     block_bytes = 1 << 21 if name == "numba" else BLOCK_BYTES
     found = KERNELS[name].attend(q, [KeyChunk(k + shift, v)], scale=1, block_bytes=block_bytes)
-    others = (S - 1) * np.exp(-score)  # a tile of 96 keys and the 31 after it may each lose half an ulp for each term
+    others = (S - 1) * np.exp(-score)
+    # half an ulp may be lost for each of the 96 keys in the sink's tile, and for each of the 31 tiles before a fold
     np.testing.assert_allclose(found.out, (1 + 3 * others) / (1 + others), rtol=64 * np.finfo(dtype).eps)
     error = (found.lse - np.float64(score + shift)) + found.rest - np.log1p(others)
     assert abs(error).max() <= 64 * np.finfo(dtype).eps
