@@ -8,7 +8,7 @@ import numpy as np
 
 from cqs.backend.arrays import namespace_of
 from cqs.errors import OutputError
-from cqs.partial import Merge, Partial, RowRuns, copy_into
+from cqs.partial import Merge, Partial, RowRuns, clear, copy_into
 from cqs.schedule import Group, HeadBlock, Strip
 from cqs.schedule.memory import UNSEEN_BYTES
 from cqs.schedule.settings import RUN_RESULTS
@@ -29,18 +29,14 @@ class Sums(Protocol):
 
 
 class OutputSums:
-    """Sums kept in the output `(*B, H, T, E)`, with log-sum-exps `(*B, H, T)` of the same dtype.
-
-    The `rest` of the total must be 0 at the start.
-    """
+    """Sums kept in the output `(*B, H, T, E)`, with log-sum-exps `(*B, H, T)` of the same dtype."""
 
     def __init__(self, merge: Merge, xp: Namespace, total: Partial) -> None:
         self._merge = merge
         self._xp = xp
         self._total = total
         self._begun: set[tuple[HeadBlock | None, int]] = set()
-        total.out[...] = 0
-        total.lse[...] = -xp.inf
+        clear(total)
 
     def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips."""

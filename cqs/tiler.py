@@ -54,8 +54,8 @@ class Tiler:
     Results are merged in the order of their tasks. A result that arrives early has to wait, so the output is bitwise
     the same for any engine. Besides the output, the Tiler holds the log-sum-exp, the waiting results, and the
     incomplete sums of one block of heads. These sums may also be kept in the output itself or in a scratch file, see
-    `Plan`. Results must not be changed after they were added. With sink logits, merging may overwrite them, so
-    they cannot be added to another Tiler.
+    `Plan`. If `plan.merges_in_runs`, there are second sums of the size of one result. Results must not be changed
+    after they were added. With sink logits, merging may overwrite them, so they cannot be added to another Tiler.
     """
 
     def __init__(
@@ -220,7 +220,7 @@ class Tiler:
             if isinstance(partial.out, np.ndarray):
                 partial = partial.on_host()  # some engines return read-only arrays
             _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
-        if not self._are_sums_in_place:  # else the rows are in their place
+        if not self._are_sums_in_place:
             place = (*((...,) if lead is None else lead), slice(rows.start, rows.stop))
             for kept, numbers in zip(self._log_sums, (partial.lse, partial.rest), strict=True):
                 if kept is not None and numbers is not None:

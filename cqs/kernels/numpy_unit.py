@@ -96,8 +96,8 @@ def attend_unit(
     if not is_lost:
         return work.out, divisor, *sums
     # their means are finite; those that were finite before are kept, because small values would lose digits
-    means = work.out / divisor[..., None]
-    _running_maximum(load, n_blocks, work, is_exact, _SMALL, is_careful=True)
+    means = work.out / divisor[..., None]  # they take the memory that is planned for `EarlierSums`
+    _running_maximum(load, n_blocks, work, is_exact, _SMALL, is_careful=True, folds=False)
     work.out[...] /= (divisor * divisor.dtype.type(_SMALL))[..., None]
     np.copyto(work.out, means, where=np.isfinite(means))
     return work.out, np.ones_like(divisor), *sums
@@ -201,7 +201,7 @@ def _may_be_exact(total: Floats) -> bool:
 
 def _running_maximum(
     load: LoadBlock, n_blocks: int, work: UnitBuffers, is_exact: Booleans | bool, factor: float = 1.0,
-    is_careful: bool = False,
+    is_careful: bool = False, folds: bool = True,
 ) -> tuple[Floats, Floats]:  # fmt: skip
     """Sum weights relative to the largest score so far, or to 0 in exact rows; return the sums and these maxima."""
     out, product = work.out, work.product
@@ -209,7 +209,7 @@ def _running_maximum(
     top, earlier = np.full_like(total, -np.inf), EarlierSums(total, out, product)
     out[...] = 0
     for n in range(n_blocks):
-        if factor == 1:  # otherwise a copy of the means takes the memory
+        if folds:
             earlier.fold_before(n)
         weights, values = load(n)
         new_top = np.where(is_exact, 0, np.maximum(top, weights.max(axis=-1)))

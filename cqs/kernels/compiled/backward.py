@@ -39,12 +39,11 @@ from .reading import (
     write,
 )
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
-from .tiles import fill, fold
+from .tiles import FOLD_KEYS, fill, fold
 from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
 
-_FOLD_KEYS = 3072  # keys per partial sum: short sums, and short sums of those, are more accurate
 _ZERO, _ONE, _INFINITE = as_real(0), as_real(1), as_real(np.inf)
 _LOWER = as_real(2.0**-LIFT)
 
@@ -300,7 +299,7 @@ def differentiate(
                         bias = BiasSums(at, bias_row, bias_item)
                         add_pairs(panel, next_keys, changing, tiles, noted, scratch, factor, dk_here, dv_here, bias)
                     n_recent += n_here
-                    if n_recent >= _FOLD_KEYS:
+                    if n_recent >= FOLD_KEYS:
                         fold(dq_sums, kept, n_sums, is_kept)
                         n_recent, is_kept = 0, True
             if is_kept or not ends:

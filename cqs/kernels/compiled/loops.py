@@ -31,12 +31,11 @@ from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch,
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
-from .tiles import add_keys, fill, fold
+from .tiles import FOLD_KEYS, add_keys, fill, fold
 from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store
 
 __all__ = ["attend", "has_amx", "padded", "room_size"]
 
-_FOLD_KEYS = 3072  # keys per partial sum: short sums, and short sums of those, are more accurate
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
 _LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
 _TO_ONE = as_real(2.0 ** (-LIMITS.minexp - LIMITS.nmant - 7))  # scales the bound between small and large results to 1
@@ -267,7 +266,7 @@ def _attend_item(
         )  # fmt: skip
         is_small |= are_small
         n_recent, n_keys = n_recent + n, n_keys + n
-        if n_recent >= _FOLD_KEYS:
+        if n_recent >= FOLD_KEYS:
             fold(room.sums, room.kept, n_sums, is_kept)
             n_recent, is_kept = 0, True
     if is_small:  # marks the result as invalid

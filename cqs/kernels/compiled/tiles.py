@@ -56,8 +56,9 @@ from .vectors import (
     where_less,
 )
 
-__all__ = ["add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
+__all__ = ["FOLD_KEYS", "add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
 
+FOLD_KEYS = 3072  # keys per partial sum: short sums, and short sums of those, are more accurate
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
