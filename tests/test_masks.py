@@ -105,6 +105,11 @@ def test_classify_says_empty_or_full_exactly_where_the_pairs_are(mask: Mask, row
     assert mask.classify(rows, cols) is expected
 
 
+@given(mask=masks, rows=runs)
+def test_no_query_sees_more_keys_than_the_extent(mask: Mask, rows: range) -> None:
+    assert seen(mask, rows, range(130)).sum(axis=1).max(initial=0) <= mask.extent
+
+
 @given(mask=masks, rows=runs, cols=runs)
 def test_count_is_the_number_of_visible_pairs(mask: Mask, rows: range, cols: range) -> None:
     assert mask.count(rows, cols) == seen(mask, rows, cols).sum()

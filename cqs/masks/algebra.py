@@ -188,6 +188,11 @@ class And(_Pair):
         """Whether every query sees contiguous keys under both masks."""
         return self.left.has_spans and self.right.has_spans
 
+    @property
+    def extent(self) -> float:
+        """The smaller one of both masks."""
+        return min(self.left.extent, self.right.extent)
+
     @lazy_property
     def most_spans(self) -> int:
         """One more than the gaps of both masks."""
@@ -248,6 +253,11 @@ class Or(_Pair):
     def has_spans(self) -> bool:
         """Whether every query sees the first keys under both masks."""
         return isinstance(self.left, OF_FIRST_KEYS) and isinstance(self.right, OF_FIRST_KEYS)
+
+    @property
+    def extent(self) -> float:
+        """Sum of those of both masks."""
+        return self.left.extent + self.right.extent
 
     @lazy_property
     def most_spans(self) -> int:

@@ -150,6 +150,11 @@ class SlidingWindow(_Band):
             object.__setattr__(self, name, min(whole_number(name, getattr(self, name), 0, remedy), FARTHEST))
         object.__setattr__(self, "offset", entries("offset", self.offset, _whole))
 
+    @property
+    def extent(self) -> float:
+        """The keys of a window."""
+        return self.left + 1 + self.right
+
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return whether k lies in the window of q."""
         positions = q_idx + self.single_offset
@@ -211,6 +216,11 @@ class Sinks(Mask):
     def has_spans(self) -> bool:
         """True: they are the first keys."""
         return True
+
+    @property
+    def extent(self) -> float:
+        """The number of sinks."""
+        return self.n
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return k < n."""

@@ -13,7 +13,8 @@ from cqs.checks import true_or_false, whole_number
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.bands import FARTHEST, n_before
 from cqs.masks.entries import check_broadcast, check_together, entry, nested, parts_of, shape_of
-from cqs.masks.mask import Mask, unselected_error
+from cqs.masks.mask import Coverage, Mask, unselected_error
+from cqs.masks.spans import clipped
 from cqs.types import Booleans, Integers
 
 __all__ = ["Documents"]
@@ -143,6 +144,12 @@ class Documents(Mask):
         """True: they are those of its document."""
         return True
 
+    @lazy_property
+    def extent(self) -> float:
+        """The keys of the longest document, or of a window."""
+        longest = max((max(keys, default=0) for _, _, keys in self._entries()), default=0)
+        return longest if self.window is None else min(longest, self.window + 1)
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry."""
         if self.is_shared:
@@ -214,33 +221,33 @@ class Documents(Mask):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return whether query and key are in the same document, and the key is not after the query if that counts."""
-        q_ends, k_ends = (bounds[1:-1] for bounds in self._bounds)
-        if not len(q_ends):
-            return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), dtype=bool)
-        of_q = np.searchsorted(q_ends, q_idx, side="right")
-        of_k = np.searchsorted(k_ends, k_idx, side="right")
-        visible: Booleans = (of_q == of_k) & (of_q < len(q_ends))
-        if self.is_causal:
-            last = q_idx + _offsets(q_ends, k_ends)[of_q]
-            visible = visible & (k_idx <= last)
-            visible = visible if self.window is None else visible & (k_idx >= last - self.window)
-        return visible
+        start, stop = self._keys_of(q_idx)
+        return (start <= k_idx) & (k_idx < stop)
 
     def edges(self, queries: Integers) -> Integers:
         """Return the start and stop of the keys that each query sees."""
-        of_queries, bounds = self._bounds
-        q_ends, k_ends = of_queries[1:-1], bounds[1:-1]
-        document = np.searchsorted(q_ends, queries, side="right")
-        start, stop = bounds[document], bounds[np.minimum(document + 1, len(bounds) - 1)]
-        if self.is_causal:
-            after = queries + 1 + _offsets(q_ends, k_ends)[document]
-            first = start if self.window is None else np.clip(after - 1 - self.window, start, stop)
-            start, stop = first, np.clip(after, start, stop)
-        return np.stack([start, stop], axis=-1)
+        return np.stack(self._keys_of(queries), axis=-1)
+
+    def _keys_of(self, queries: Integers) -> tuple[Integers, Integers]:
+        """Return the first key of each query, and the one after its last. O(log n) for each."""
+        q_bounds, k_bounds = self._bounds
+        document = q_bounds[1:-1].searchsorted(queries, side="right")
+        start, stop = k_bounds[document], k_bounds[1:][document]
+        if not self.is_causal:
+            return start, stop
+        stop = np.clip(queries + 1 + stop - q_bounds[1:][document], start, stop)
+        return start if self.window is None else np.maximum(stop - 1 - self.window, start), stop
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the `edges`, between which each query sees all keys."""
-        return np.minimum(np.maximum(self.edges(queries).T, cols.start), cols.stop)
+        return clipped(*self._keys_of(queries), cols)
+
+    def classify(self, rows: range, cols: range) -> Coverage:
+        """Classify by the documents of the rectangle, up to the first that has visible pairs in it."""
+        if not self.is_shared:
+            return Mask.classify(self, rows, cols)
+        n_visible = next(filter(None, self._counts(rows, cols)), 0)
+        return Coverage.of(n_visible, len(rows) * len(cols))
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the keys of the documents that contain the queries, up to the last that is seen. O(log n)."""
@@ -261,10 +268,11 @@ class Documents(Mask):
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the pairs of the documents in the rectangle. O(n) for n documents that contain the queries."""
-        if not self.is_shared:
-            return Mask.count(self, rows, cols)
+        return sum(self._counts(rows, cols)) if self.is_shared else Mask.count(self, rows, cols)
+
+    def _counts(self, rows: range, cols: range) -> Iterator[int]:
+        """Yield the visible pairs of each document in a rectangle."""
         q_ends, k_ends = self._ends
-        total = 0
         first = max(bisect_right(q_ends, rows.start), bisect_right(k_ends, cols.start))
         last = min(bisect_right(q_ends, rows.stop - 1), bisect_right(k_ends, cols.stop - 1))
         for d in range(first, min(last + 1, len(q_ends)) if rows and cols else first):
@@ -273,9 +281,8 @@ class Documents(Mask):
             if not (queries and keys):
                 continue
             offset = k_ends[d] - q_ends[d]
-            total += n_before(offset, queries, keys) if self.is_causal else len(queries) * len(keys)
-            total -= 0 if self.window is None else n_before(offset - self.window - 1, queries, keys)
-        return total
+            n = n_before(offset, queries, keys) if self.is_causal else len(queries) * len(keys)
+            yield n if self.window is None else n - n_before(offset - self.window - 1, queries, keys)
 
 
 class _Lengths(tuple[int, ...]):
@@ -294,11 +301,6 @@ class _Lengths(tuple[int, ...]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Lengths, (tuple(self),)  # without what was computed
-
-
-def _offsets(q_ends: Integers, k_ends: Integers) -> Integers:
-    """Return the offset from a query to the last key that it sees, for each document and for the padding."""
-    return np.append(k_ends - q_ends, 0)
 
 
 def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:

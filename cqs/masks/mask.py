@@ -38,6 +38,11 @@ class Coverage(Enum):
     PARTIAL = "partial"
     FULL = "full"
 
+    @classmethod
+    def of(cls, n_visible: int, n_pairs: int) -> "Coverage":
+        """Return the coverage of a rectangle in which `n_visible` of `n_pairs` pairs are visible."""
+        return cls.EMPTY if n_visible == 0 else cls.FULL if n_visible == n_pairs else cls.PARTIAL
+
 
 class Mask(ABC):
     """A rule that says which keys each query sees. Positions are token numbers, counted from 0.
@@ -97,6 +102,11 @@ class Mask(ABC):
         return int(self.has_spans and self.has_edges)
 
     @property
+    def extent(self) -> float:
+        """Upper bound of the total length of a few spans that contain all keys of any one query; it may be infinite."""
+        return math.inf
+
+    @property
     def query_step(self) -> int:
         """Number of queries that see the same blocks of keys, counted from query 0; 0 if the mask has no blocks.
 
@@ -135,10 +145,7 @@ class Mask(ABC):
             return self._evaluated(rows, cols, MOST_EVALUATED)
         if not self.is_shared:
             return _common(mask.classify(rows, cols) for mask in self._heads())
-        n_visible = self.count(rows, cols)
-        if n_visible == 0:
-            return Coverage.EMPTY
-        return Coverage.FULL if n_visible == len(rows) * len(cols) else Coverage.PARTIAL
+        return Coverage.of(self.count(rows, cols), len(rows) * len(cols))
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return disjoint parts of `cols`, in increasing order, that contain all keys seen by the queries `rows`."""
@@ -271,7 +278,12 @@ class Mask(ABC):
 
     def _runs(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers]]:
         """Yield starts and stops of the runs of keys that each row of each head sees. Only for masks with edges."""
-        if self.is_shared:
+        if self.is_shared and self.most_spans:
+            step = max(MOST_SEGMENTS // (self.most_spans + 1), 1)
+            for first in range(rows.start, rows.stop, step) if cols else ():
+                starts, stops = self.all_spans(np.arange(first, min(first + step, rows.stop)), cols).reshape(2, -1)
+                yield starts, stops
+        elif self.is_shared:
             yield from ((starts[is_seen], stops[is_seen]) for starts, stops, is_seen in self.segments(rows, cols))
         elif self._has_short_spans(rows):
             heads = np.ndindex(*self.lead)

@@ -98,10 +98,7 @@ class KeyLengths(Mask):
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Classify by the number of visible pairs."""
-        n_visible = self.count(rows, cols)
-        if n_visible == 0:
-            return Coverage.EMPTY
-        return Coverage.FULL if n_visible == len(self._seen[0]) * len(rows) * len(cols) else Coverage.PARTIAL
+        return Coverage.of(self.count(rows, cols), len(self._seen[0]) * len(rows) * len(cols))
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the areas that the batch entries see, all at once."""
