@@ -108,7 +108,7 @@ class Computation:
         queries: Array = feed.take(Read("queries", group, task.heads), task.index)
         try:
             total = self._empty_sums(queries)
-            if not self.grain.has_runs(self.problem.n_keys):
+            if not self.grain.has_runs(self.problem):
                 self._compute_run(task, group, queries, parts, feed, total)
                 return total
             recent = self._empty_sums(queries)

@@ -155,6 +155,7 @@ def test_larger_parts_are_taken_if_that_saves_the_second_sums(tmp_path: Path) ->
     plan_for = partial(cqs.plan, path, path, path, workers=1, strategy="tiles", out=tmp_path / "out.npy")
     with pytest.raises(BudgetError) as refused:
         plan_for(memory=1)
-    assert not plan_for(memory=refused.value.least_bytes).grain.has_runs(20_000)
+    plan = plan_for(memory=refused.value.least_bytes)
+    assert not plan.grain.has_runs(plan.problem)
     with pytest.raises(BudgetError):
         plan_for(memory=refused.value.least_bytes - 1)

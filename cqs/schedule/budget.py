@@ -239,7 +239,7 @@ def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[
 def _leanest(problem: AttentionProblem, groups: list[list[_Family]]) -> Iterator[list[_Family]]:
     """Yield the groups that may need the least memory: the last, and the last whose queries need no second sums."""
     for group in reversed(groups):
-        has_runs = group[0].at(1).grain.has_runs(problem.n_keys)
+        has_runs = group[0].at(1).grain.has_runs(problem)
         if group is groups[-1] or not has_runs:
             yield group
         if not has_runs:

@@ -283,7 +283,7 @@ def _merging_bytes(setting: Setting, call: _Call, sizes: TaskSizes, grain: Grain
 
 def _run_bytes(p: AttentionProblem, call: _Call, sizes: TaskSizes, grain: Grain) -> int:
     """Return the bytes of the second sums of a strip, if streamed keys have several runs."""
-    return sizes.bundle_rows * call.row_bytes if grain.has_runs(p.n_keys) else 0
+    return sizes.bundle_rows * call.row_bytes if grain.has_runs(p) else 0
 
 
 def _sinks_bytes(p: AttentionProblem, setting: Setting, call: _Call) -> int:

@@ -65,9 +65,9 @@ class Grain:
         """Number of streamed keys whose results are merged with each other, and only then with earlier ones; or 0."""
         return RUN_RESULTS * (self.keys or 0)
 
-    def has_runs(self, n_keys: int) -> bool:
-        """Whether a problem with so many keys has several runs, so that streamed queries need two sums each."""
-        return self.is_streamed and n_keys > self.keys_of_a_run
+    def has_runs(self, problem: AttentionProblem) -> bool:
+        """Whether a query may see more keys than a run has, so that streamed queries need two sums each."""
+        return self.is_streamed and problem.n_keys > self.keys_of_a_run and problem.mask.extent > self.keys_of_a_run
 
     @property
     def divides(self) -> str:
