@@ -1,21 +1,28 @@
 """Which strips of a task share a kernel call, and which of these are computed as one piece. Integers only."""
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from math import prod
+from operator import attrgetter
 from typing import TypeVar
 
 from cqs.masks import Coverage, Mask
+from cqs.masks.runs import merged
 from cqs.problem import AttentionProblem
 from cqs.schedule.settings import Grain, Setting, largest_block
 from cqs.schedule.task import Bundle, Group, Strip, even_cuts
 
-__all__ = ["MOST_BUNDLED_ROWS", "MOST_PARTS", "SMALL_ROWS", "bundled", "bundled_rows", "bundles_of", "worth_one_piece"]
+__all__ = [
+    "MOST_BUNDLED_ROWS", "MOST_PARTS", "SMALL_ROWS", "bundled", "bundled_rows", "bundles_of", "groups_in_reach",
+    "trimmed", "worth_one_piece",
+]  # fmt: skip
 
 SMALL_ROWS = 128  # a strip with more rows is large enough for a matrix product of its own
 # Most rows and columns of strips that are computed as one piece, and the share of its rectangle that they must own.
 MOST_BUNDLED_ROWS, _MOST_COLUMNS, _LEAST_SHARE = 512, 1024, 0.75
 MOST_PARTS = 64  # parts of a tile's keys that are read, if a mask hides the keys in between
+_FEW_TILES = 12  # of a strip, which are classified in the time that it takes to ask for its reach
 _CALL_BLOCKS = 2  # most memory of a call's queries, which are copied side by side, in blocks of scores
 
 _Key = TypeVar("_Key")
@@ -125,23 +132,31 @@ def bundles_of(strips: Iterable[Strip], mask: Mask, is_trimmed: bool, most_rows:
     most_rows : int or None
         See `bundled`.
     """
-    visible = (Strip(s.query, tuple(_seen(s, mask, is_trimmed))) for s in strips if s.query)
-    return tuple(bundled((strip for strip in visible if strip.keys), most_rows))
+    visible = (Strip(s.query, tuple(keys)) for s in strips if s.query and (keys := _seen(s, mask, is_trimmed)))
+    return tuple(bundled(visible, most_rows))
 
 
 def _seen(strip: Strip, mask: Mask, is_trimmed: bool) -> list[Group]:
     """Return the key groups of a strip that the mask does not leave empty, or only their visible parts if trimmed."""
-    keys = [key for key in strip.keys if key.start < key.stop]
     if mask.hides_nothing:
-        return keys
-    queries = strip.query.tokens
-    visible = [key for key in keys if mask.classify(queries, range(key.start, key.stop)) is not Coverage.EMPTY]
+        return [key for key in strip.keys if key.start < key.stop]
+    queries, keys = strip.query.tokens, strip.keys
+    if len(keys) > _FEW_TILES and not mask.query_step:  # blocks would be looked up in the gaps between groups, too
+        keys = tuple(keys[n] for met in groups_in_reach(mask, queries, keys) for n in met)
+    visible = [key for key in keys if (tokens := key.tokens) and mask.classify(queries, tokens) is not Coverage.EMPTY]
     if not is_trimmed:
         return visible
-    return [part for key in visible for part in _trimmed(key, queries, mask)]
+    return [part for key in visible for part in trimmed(key, queries, mask)]
 
 
-def _trimmed(key: Group, queries: range, mask: Mask) -> Iterator[Group]:
+def groups_in_reach(mask: Mask, queries: range, keys: Sequence[Group]) -> tuple[range, ...]:
+    """Return the positions of the groups that some queries may see, as runs. The groups are in increasing order."""
+    reached = mask.may_reach(queries, range(keys[0].start, keys[-1].stop))
+    start, stop = attrgetter("start"), attrgetter("stop")
+    return merged([range(bisect_right(keys, x.start, key=stop), bisect_left(keys, x.stop, key=start)) for x in reached])
+
+
+def trimmed(key: Group, queries: range, mask: Mask) -> Iterator[Group]:
     """Yield the parts of a key group that the queries see."""
     parts = mask.may_reach(queries, key.tokens)
     n_together = -(-len(parts) // MOST_PARTS)  # if there are very many parts, adjacent ones are read together

@@ -4,12 +4,10 @@ A layout answers two questions lazily: which strips of tiles a task has, and whi
 Nothing of size W^2 is built, except to balance the load of up to 200 workers.
 """
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import compress, groupby
 from math import isqrt, sqrt
-from operator import itemgetter
 from typing import Protocol
 
 import numpy as np
@@ -18,12 +16,13 @@ import numpy.typing as npt
 from cqs.caching import lazy_property
 from cqs.masks import Causal, Mask
 from cqs.masks.algebra import operands_of
-from cqs.masks.runs import merged
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule.balance import balanced_owners
 from cqs.schedule.balance_parts import Assignment, even_parts
+from cqs.schedule.bundling import groups_in_reach
 from cqs.schedule.task import Group, Strip, group
+from cqs.types import Booleans
 
 __all__ = ["BalancedLayout", "GridLayout", "Layout", "QuorumLayout", "RingLayout", "layout_of"]
 
@@ -42,7 +41,7 @@ class Layout(Protocol):
         """Return the queries whose last tile is in task i, if tasks are merged in order."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class QuorumLayout:
     """Self-attention over `n_tokens` tokens in W groups. Task i has the tiles that worker i of the quorum set owns."""
 
@@ -55,14 +54,36 @@ class QuorumLayout:
         return self.quorums.modulus
 
     def strips(self, i: int) -> Iterator[Strip]:
-        """Return the strips of worker i, which have W tiles in total. O(W log W)."""
-        groups = {g: group(g, self.n_tasks, self.n_tokens) for g in self.quorums.quorum(i)}
-        of_queries = groupby(self.quorums.tiles(i), key=itemgetter(0))
-        return (Strip(groups[g], tuple(groups[h] for _, h in tiles)) for g, tiles in of_queries)
+        """Return the strips of worker i, which have W tiles in total. O(W)."""
+        W = self.n_tasks
+        groups = [group(g, W, self.n_tokens) for g in self.quorums.quorum(i)]
+        owned = self._owned_by_last if W % 2 == 0 and 2 * i >= W else self._owned_by_first
+        order = np.argsort((np.array(self.quorums.base) + i) % W)
+        rows = zip(groups, map(bytes, owned[np.ix_(order, order)]), strict=True)
+        return (Strip(query, tuple(compress(groups, row))) for query, row in rows if any(row))
 
     def completed_rows(self, i: int) -> range:
         """Return all queries for the last task, and none for others, as each group is in several quorums."""
         return range(self.n_tokens) if i == self.n_tasks - 1 else range(0)
+
+    @lazy_property
+    def _owned_by_first(self) -> Booleans:
+        return self._owned_by(0)
+
+    @lazy_property
+    def _owned_by_last(self) -> Booleans:
+        return self._owned_by(self.n_tasks - 1)
+
+    def _owned_by(self, i: int) -> Booleans:
+        """Return for which elements a and b of the base worker i owns the tile (a + i, b + i), `(m, m)`.
+
+        That is the same for all workers or, if W is even, for each half of them; see `CyclicQuorumSet`.
+        """
+        places = {(a + i) % self.n_tasks: n for n, a in enumerate(self.quorums.base)}
+        owned = np.zeros((len(places), len(places)), bool)
+        for g, h in self.quorums.tiles(i):
+            owned[places[g], places[h]] = True
+        return owned
 
 
 _ROWS_A_COUNT = 256  # rows that are passed over in about the time that even a quick count of a tile takes
@@ -110,10 +131,9 @@ class BalancedLayout:
 
 def _visible_pairs(mask: Mask, groups: Sequence[Group]) -> npt.NDArray[np.int64]:
     """Count the visible pairs of each tile. Tiles out of the mask's reach are skipped."""
-    starts, pairs = [g.start for g in groups], np.zeros((len(groups), len(groups)), dtype=np.int64)
+    pairs = np.zeros((len(groups), len(groups)), dtype=np.int64)
     for g in groups:
-        reached = mask.reach(g.tokens, range(groups[-1].stop))  # a tile may hold many of these runs
-        for met in merged([range(bisect_right(starts, x.start) - 1, bisect_left(starts, x.stop)) for x in reached]):
+        for met in groups_in_reach(mask, g.tokens, groups):
             pairs[g.index, met] = _counts(mask, g.tokens, groups[met.start : met.stop])
     return pairs
 

@@ -85,7 +85,7 @@ class Plan(Projection):
         return self.workers * n_head_blocks(self.problem, self.grain)
 
     def task(self, i: int) -> Task:
-        """Return task i, without the tiles that the mask leaves empty. O(W log W)."""
+        """Return task i, without the tiles that the mask leaves empty. O(W)."""
         i = whole_number("i", i, 0, "tasks count from 0")
         if i >= len(self):
             raise OptionError.of("i", f"be a task in 0..{len(self) - 1}", i, "`len(plan)` is the number of tasks")
