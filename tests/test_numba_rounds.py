@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Iterator
+from operator import length_hint
 from typing import Any
 
 import numpy as np
@@ -153,3 +154,15 @@ def test_what_a_buffer_held_before_changes_no_bit(
         return np.stack([cqs.attention(*head, mask=mask, kernel="numba") for head in zip(q, k, v, strict=True)])
 
     np.testing.assert_array_equal(attended(0), attended(most))
+
+
+def test_a_thread_that_joins_a_round_makes_the_next_one_first() -> None:
+    made = [Round(np.zeros((1, 5), np.int64), table_of(1)) for _ in range(3)]
+    rounds = Rounds(left := iter(made))
+    assert (rounds.after(None), length_hint(left)) == (made[0], 2)
+    assert (rounds.after(None), length_hint(left)) == (made[0], 1)
+    assert (rounds.after(None), length_hint(left)) == (made[0], 1)  # only one waits
+    assert (rounds.after(made[0]), length_hint(left)) == (made[1], 1)
+    assert (rounds.after(made[0]), length_hint(left)) == (made[1], 0)
+    rounds.close()
+    assert rounds.after(made[1]) is None

@@ -68,11 +68,17 @@ class Alone:
 
 
 class Rounds:
-    """Rounds that threads take one after the other. Threads wait while one of them makes the next round."""
+    """Rounds that threads take one after the other.
+
+    Making a round takes Python. So that the others need not wait for it, a thread makes the next round before it joins
+    one that has begun. A single thread never holds two.
+    """
 
     def __init__(self, rounds: Iterator[Round | Alone]) -> None:
         self._rounds = rounds
         self._lock = threading.Lock()
+        self._making = threading.Lock()  # of `_rounds` and `_ahead`; its holder does not wait for the other lock
+        self._ahead: Round | Alone | None = None
         self._current: Round | None = None
         self._n_before = self._n_told = 0.0
         self.is_closed = False
@@ -94,21 +100,32 @@ class Rounds:
     def after(self, last: Round | Alone | None) -> Round | Alone | None:
         """Return what a thread does next, when nothing is left of `last`; None if everything is done."""
         with self._lock:
-            if self._current is not None and self._current is not last:
-                return self._current
-            self._n_before, self._current = self._n_taken, None
-            raise_if_stopped()
-            next_round = next(self._rounds, None)
-            if isinstance(next_round, Round):
-                self._current = next_round
-            elif next_round is not None:
-                self._n_before += next_round.share
-            return next_round
+            begun = self._current
+            if begun is None or begun is last:
+                return self._begin_next()
+        if not self._making.locked():
+            with self._making:
+                self._ahead = self._next()
+        return begun
+
+    def _begin_next(self) -> Round | Alone | None:
+        self._n_before, self._current = self._n_taken, None
+        raise_if_stopped()
+        with self._making:
+            next_round, self._ahead = self._next(), None
+        if isinstance(next_round, Round):
+            self._current = next_round
+        elif next_round is not None:
+            self._n_before += next_round.share
+        return next_round
+
+    def _next(self) -> Round | Alone | None:
+        return None if self.is_closed else self._ahead or next(self._rounds, None)
 
     def close(self) -> None:
         """Make all threads stop after the item that each is computing, or after its current table."""
         with self._lock:
-            self._rounds, self.is_closed = iter(()), True
+            self.is_closed = True
             if self._current is not None:
                 self._current.turn[0] = len(self._current.items)
             self._current = None
