@@ -8,7 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from math import prod
+from math import inf, prod
 
 from cqs.kernels.region import Region
 from cqs.schedule.block_sizes import LEAST_STEP
@@ -26,6 +26,9 @@ __all__ = [
     "sparse_rows",
     "split_scale",
 ]
+
+_LOCAL_ROWS = 256  # of a block under a narrow window; with fewer, Python takes more time than they save
+_GAIN_OF_STEPS, _GAIN_OF_HALVES = 2.0, 1.2  # least ratio of pairs that is worth many small blocks, or two
 
 
 def split_scale(scale: float) -> tuple[float, float]:
@@ -93,14 +96,18 @@ def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> li
 
 
 def sparse_rows(region: Region, rows: range) -> list[range]:
-    """Cut a block of rows where the blocks of a block-sparse mask end, if that saves more than half of its pairs."""
-    if not region.mask.query_step:
+    """Cut a block of rows where the blocks of a mask end, or in halves under a local one, if that saves many pairs."""
+    if region.mask.query_step:
+        starts = list(accumulate(map(len, region.queries), initial=0))
+        parts, gain = _steps(region, starts, rows, LEAST_STEP), _GAIN_OF_STEPS
+    elif region.mask.extent < inf:
+        parts, gain = _in_vectors(rows, _LOCAL_ROWS, 1), _GAIN_OF_HALVES
+    else:
         return [rows]
-    parts = _steps(region, list(accumulate(map(len, region.queries), initial=0)), rows, LEAST_STEP)
     if len(parts) == 1:
         return parts
     together, *apart = (len(some) * sum(map(len, region.seen(some, may_evaluate=False))) for some in (rows, *parts))
-    return parts if together > 2 * sum(apart) else [rows]
+    return parts if together > gain * sum(apart) else [rows]
 
 
 def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator[list[range]]:

@@ -1,6 +1,7 @@
 """Finding what a mask hides in a block of scores, for kernels that are written with arrays."""
 
 from collections.abc import Iterator
+from math import inf
 from types import EllipsisType
 from typing import Literal
 
@@ -14,7 +15,9 @@ from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["Hidden", "HiddenPart", "hidden_by_pairs", "hidden_rectangles", "hide", "is_scattered", "window_of"]
+__all__ = [
+    "Hidden", "HiddenPart", "hidden_by_pairs", "hidden_rectangles", "hide", "is_narrow", "is_scattered", "window_of",
+]  # fmt: skip
 
 Window = tuple[EllipsisType, slice, slice]
 Hidden = tuple[Window, Booleans | Literal[True]]  # part of a block of scores, and what is hidden there
@@ -23,6 +26,7 @@ HiddenPart = tuple[Window, tuple[range, range] | None]  # None if all of it is h
 _SPAN_BYTES = 64  # temporary memory for each span of each row
 _MANY_HEADS = 4  # that share a mask; from there on, turning it into numbers for `fmin` pays
 _SHORT_RUN = 32  # columns; shorter runs of hidden pairs are slow to copy
+_NARROW_PAIRS = 1 << 18  # half of a usual block
 _FEW_EDGES = 4  # of a row of blocks: bands and triangles have large rectangles that need no evaluation
 
 
@@ -44,6 +48,11 @@ def is_scattered(mask: Mask, n_rows: int) -> bool:
     """Whether rows see many spans, or different blocks of a block-sparse mask in many places; see `hidden_by_pairs`."""
     has_many_blocks = 0 < mask.query_step < n_rows and mask.has_edges and mask.n_edges > _FEW_EDGES
     return has_many_blocks or mask.most_spans > FEW_SPANS
+
+
+def is_narrow(mask: Mask, n_rows: int, n_columns: int) -> bool:
+    """Whether a block under a local mask would be halved into rectangles, few of which are all visible."""
+    return mask.extent < inf and mask.most_spans > 0 and pairs_at_once(n_rows) < n_rows * n_columns <= _NARROW_PAIRS
 
 
 def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_owned: Booleans) -> Iterator[Hidden]:

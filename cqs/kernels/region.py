@@ -15,7 +15,15 @@ import numpy as np
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.axes import Axes
 from cqs.kernels.change import Change
-from cqs.kernels.hidden import Hidden, HiddenPart, hidden_by_pairs, hidden_rectangles, is_scattered, window_of
+from cqs.kernels.hidden import (
+    Hidden,
+    HiddenPart,
+    hidden_by_pairs,
+    hidden_rectangles,
+    is_narrow,
+    is_scattered,
+    window_of,
+)
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.runs import MOST_GAP, merged
 from cqs.schedule import Bundle
@@ -165,7 +173,7 @@ class Region(Axes):
         hidden : NumPy array of bool, or True
             Which scores of the window are hidden, `(rows, columns)`; True for all of them.
         """
-        if is_scattered(self.mask, len(rows)) and any(pieces):
+        if any(pieces) and self._is_mixed(rows, pieces):
             yield from self._hidden_by_pairs(rows, pieces)
             return
         for window, part in self._hidden_parts(rows, tuple(pieces)):
@@ -262,6 +270,13 @@ class Region(Axes):
             if (i, j) not in self.foreign:
                 seen[row : row + len(queries), column : column + len(keys)] = self.mask.block(queries, keys)
         return seen
+
+    def _is_mixed(self, rows: range, pieces: Sequence[range]) -> bool:
+        """Whether most rectangles of a block are likely to be partly visible, so that it is not worth asking each."""
+        if is_scattered(self.mask, len(rows)):
+            return True
+        may_be_mixed = is_narrow(self.mask, len(rows), sum(map(len, pieces)))
+        return may_be_mixed and any(self.coverage(rows, piece) is not Coverage.FULL for piece in pieces)
 
     def _hidden_parts(self, rows: range, pieces: tuple[range, ...]) -> list[HiddenPart]:
         """Return the rectangles in which a block is hidden, fully or in part; cached for all heads."""
