@@ -4,8 +4,10 @@ from dataclasses import dataclass
 from math import prod
 
 from cqs.backward.candidate import GradientCandidate
+from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.problem import DTYPES
 from cqs.schedule.block_sizes import (
+    BACKWARD_LANES,
     BACKWARD_SHARES,
     BACKWARD_TABLES,
     MERGE_BLOCK,
@@ -25,6 +27,7 @@ __all__ = ["BackwardCandidate"]
 _BLOCKS, _CHANGES = 4, 5  # blocks of scores that array code holds, and how many more if scores are changed
 _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
+_TABLE_SECONDS = 3e-4  # to make a table of the compiled loops
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -72,7 +75,7 @@ class BackwardCandidate(GradientCandidate):
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
         flops *= 2.5 * (1 if self._is_compiled else SLOWDOWNS[self.grain.block_bytes])
         of_a_query = 2 * self.problem.value_width  # the output and its gradient
-        return self._seconds_of_run(flops, self._moved_bytes, of_a_query)
+        return self._seconds_of_run(flops, self._moved_bytes, of_a_query) + self._table_seconds
 
     @property
     def call_parts(self) -> int:
@@ -83,6 +86,12 @@ class BackwardCandidate(GradientCandidate):
         n_calls, n_heads = (n_entries, kv_heads) if self._is_by_entry else (1, n_entries * kv_heads)
         has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
         return max(n_calls * n_heads * (-(-BACKWARD_SHARES // max(n_heads, 1)) if has_shares else 1), 1)
+
+    @property
+    def is_lean_alone(self) -> bool:
+        """Whether the sums of a single task become the gradients, and it has no others for shares of its rows."""
+        has_shares = self._is_compiled and self._kv_heads_of_a_call < BACKWARD_SHARES
+        return self.setting.output == "new" and not (self.is_staged or has_shares)
 
     @property
     def remedy(self) -> str:
@@ -103,7 +112,7 @@ class BackwardCandidate(GradientCandidate):
         p, setting, n_kv = self.problem, self.setting, call.batch * call.kv_heads
         threads = max(setting.threads, setting.in_flight)
         is_by_entry = call.batch > 1 and self._is_by_entry
-        of_call = 1 if self.heads_differ or self.bias is not None else call.kv_heads if is_by_entry else n_kv
+        of_call = self._kv_heads_of_a_call
         is_uneven = self.grain.kv_heads is not None and any(n % step for n, step in block_steps(p, self.grain))
         numbers = of_queries * min(threads, call.batch) // call.batch if is_by_entry else 0
         if call.is_shared and (of_call < BACKWARD_SHARES or is_uneven):
@@ -132,6 +141,23 @@ class BackwardCandidate(GradientCandidate):
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
         tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated + UNIT_BYTES * call.n_small_blocks
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
+
+    @property
+    def _kv_heads_of_a_call(self) -> int:
+        """Number of key heads, over all batch entries, that are sure to share a kernel call."""
+        if self.heads_differ or self.bias is not None:
+            return 1
+        n_entries, kv_heads = largest_block(self.problem, self.grain)
+        return kv_heads if self._is_by_entry else n_entries * kv_heads
+
+    @property
+    def _table_seconds(self) -> float:
+        """Time to find out which keys the rows see. It is spent in Python, for each head if tables are small."""
+        p, block_bytes = self.problem, self.grain.block_bytes
+        if not self._is_compiled or p.mask.hides_nothing:
+            return 0.0
+        n_rows = max(block_bytes // BACKWARD_TABLES // SPAN_BYTES, BACKWARD_LANES)  # of a table
+        return p.n_batch_heads * (p.n_queries // n_rows) * _TABLE_SECONDS
 
     @property
     def _is_by_entry(self) -> bool:

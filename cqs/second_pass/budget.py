@@ -3,7 +3,8 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from itertools import product
 from operator import itemgetter
 from typing import TypeVar
@@ -23,6 +24,8 @@ from cqs.schedule.budget import (
 )
 from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
+from cqs.schedule.cut import Cut
+from cqs.schedule.local import Reach, local_choices, usual_reach
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.plan_cache import cached_plan
 from cqs.schedule.settings import n_head_blocks
@@ -30,12 +33,15 @@ from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.teams import stages
 from cqs.schedule.traffic import estimated_reads
 from cqs.sources import Input, InputSource, cached_bytes
+from cqs.sources.source import chunk_of
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
 __all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within", "plan_without_budget"]
 
 SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
+_LEAST_TURNS = 4  # groups of queries for each task that runs at a time, since they may differ in work
+_LEAST_CHUNKS = 4  # of a file in such a group, since those at its ends are read twice
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
 _FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s of a thread; bytes/s and s/task, one at a time
 
@@ -56,6 +62,8 @@ class PassCandidate(ABC):
         See `Plan`.
     is_staged : bool
         Whether inputs are read into memory.
+    reach : Reach, optional
+        What the mask leaves of the keys of a task, if only the queries are cut.
     """
 
     problem: AttentionProblem
@@ -64,6 +72,7 @@ class PassCandidate(ABC):
     grain: Grain
     setting: Setting
     is_staged: bool
+    reach: Reach | None = field(default=None, kw_only=True)
 
     @abstractmethod
     def projected_bytes(self) -> int:
@@ -83,6 +92,11 @@ class PassCandidate(ABC):
     def call_parts(self) -> int:
         """Number of parts of a kernel call that threads can share, at least 1."""
 
+    @property
+    def is_lean_alone(self) -> bool:
+        """Whether a single task would hold little beside what the pass returns."""
+        return not self.is_staged
+
     def plan(self) -> Plan:
         """Return the plan."""
         base = CyclicQuorumSet(self.workers).base if self.strategy == "cqs" else None
@@ -97,12 +111,18 @@ class PassCandidate(ABC):
     @property
     def n_groups(self) -> int:
         """Most runs of consecutive queries, or keys, that a task has."""
+        if self.reach is not None:
+            return self.reach.n_runs
         return cover_size(self.workers) if self.strategy == "cqs" else 1
 
     @property
     def sizes(self) -> TaskSizes:
         """Upper bounds of the sizes of the tasks."""
-        return bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
+        sizes = bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
+        if self.reach is None:
+            return sizes
+        n_keys = self.reach.n_keys
+        return replace(sizes, call_keys=n_keys, key_tokens=n_keys, ahead_keys=n_keys, key_groups=self.reach.n_runs)
 
     def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
         """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
@@ -160,11 +180,7 @@ def fastest_within(
         disk than the machine holds.
     """
     memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
-
-    def family(strategy: str, setting: Setting, heads: HeadChoice, block_bytes: int) -> Iterator[C]:
-        grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
-        for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
-            yield make(problem, strategy, W, grain, setting, is_staged)
+    families = partial(_families, partial(make, problem, is_staged=is_staged), problem, scheduler, inputs)
 
     def worth_a_try(candidates: Iterator[C]) -> Iterator[C]:
         """Yield the one with the fewest workers that fits, and the first that also has a task for each in flight."""
@@ -177,15 +193,14 @@ def fastest_within(
             if larger is not None and larger.projected_bytes() <= memory:
                 yield larger
 
-    ways = list(_ways(problem, scheduler, inputs))
-    fitting = [candidate for way in ways for candidate in worth_a_try(family(*way))]
+    fitting = [candidate for family in families() for candidate in worth_a_try(family)]
     if fitting:
         flops = problem.most_flops
         best = min(fitting, key=lambda candidate: candidate.seconds(flops))
         if is_staged and not best.setting.executor_workers:
             check_memory(problem, memory, best.projected_bytes)
         return best
-    least_bytes, least = min(((c.projected_bytes(), c) for way in ways for c in family(*way)), key=itemgetter(0))
+    least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy)
 
@@ -193,12 +208,25 @@ def fastest_within(
 def plan_without_budget(
     make: Callable[..., PassCandidate], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> Plan:
-    """Return the plan of attention itself. Raise a `BudgetError` if it reads more from disk than the machine holds."""
-    parts = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged=False).call_parts
-    plan = cached_plan(replace(scheduler, setting=replace(scheduler.setting, call_parts=parts)), problem)
-    if not plan.setting.executor_workers and (inputs["q"].is_staged or inputs["k"].is_staged):
-        usual = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged=True)
-        check_memory(problem, None, usual.projected_bytes)
+    """Return the plan of attention itself, or groups of queries if they suit a long sequence under a local mask.
+
+    Raise a `BudgetError` if it reads more from disk than the machine holds.
+    """
+    is_staged = inputs["q"].is_staged or inputs["k"].is_staged
+    alone = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged)
+    scheduler = replace(scheduler, setting=replace(scheduler.setting, call_parts=alone.call_parts))
+    plan, reach = cached_plan(scheduler, problem), None
+    if plan.setting.executor_workers:
+        return plan
+    may_gain = scheduler.workers is None and scheduler.strategy == "auto" and (len(plan) > 1 or not alone.is_lean_alone)
+    chunk_tokens = max((chunk[-1] for chunk in map(chunk_of, inputs.values()) if chunk), default=0)
+    if may_gain and (usual := usual_reach(problem, _LEAST_CHUNKS * chunk_tokens)) is not None:
+        by_rows = scheduler.plan_cut(problem, Cut("tiles", usual.workers, None, Grain(row_groups=usual.workers)))
+        if len(by_rows) >= _LEAST_TURNS * by_rows.setting.in_flight:
+            plan, reach = by_rows, usual
+    if is_staged:
+        chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, reach=reach)
+        check_memory(problem, None, chosen.projected_bytes)
     return plan
 
 
@@ -213,6 +241,28 @@ def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator
             raise
         rule = f"be at least {format_bytes_up(error.least_bytes + held)} {purpose}"
         raise BudgetError.of("memory", rule, format_bytes(n_bytes), "raise it") from None
+
+
+def _families(
+    make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+) -> Iterator[Iterator[C]]:
+    """Yield families of candidates that differ only in their numbers of workers, which increase."""
+    reach_of = cache(partial(Reach.of, problem, most_keys=problem.n_keys // 2))
+
+    def for_any_mask(strategy: str, grain: Grain, setting: Setting) -> Iterator[C]:
+        for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
+            yield make(strategy, W, grain, setting)
+
+    def for_a_local_mask(grain: Grain, setting: Setting) -> Iterator[C]:
+        for W in local_choices(problem):
+            if W * n_head_blocks(problem, grain) >= _LEAST_TURNS * setting.in_flight and (reach := reach_of(W)):
+                yield make("tiles", W, replace(grain, row_groups=W), setting, reach=reach)
+
+    for strategy, setting, heads, block_bytes in _ways(problem, scheduler, inputs):
+        grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
+        yield for_any_mask(strategy, grain, setting)
+        if strategy == "tiles" and scheduler.workers is None:
+            yield for_a_local_mask(grain, setting)
 
 
 def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:

@@ -1,0 +1,162 @@
+"""Under windows and documents, long sequences take time and memory in proportion to what queries see."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from tracemalloc import get_traced_memory
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import zarr
+from budgets import MIB, documents_of, least_named, masks, plans, tracing
+from hypothesis import given
+from hypothesis import strategies as st
+
+import cqs
+from cqs.engines import LocalEngine
+from cqs.errors import BudgetError
+from cqs.kernels import Region
+from cqs.kernels.blocks import sparse_rows
+from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, Ranges, Sinks, SlidingWindow
+from cqs.schedule import Grain
+from cqs.schedule.layout import QuorumLayout
+from cqs.schedule.local import Reach
+from cqs.verify import verify_gradients
+
+N, WINDOW = 1 << 15, SlidingWindow(20)
+LOCAL = {
+    "window and sinks": WINDOW | Sinks(3),
+    "documents": documents_of([70, 1, 0, 33], N) & Causal(),
+    "ranges": Ranges(np.arange(N)[::-1] - 9, np.arange(N)[::-1] + 9),
+    "blocks": Blocks(sum(np.eye(N // 32, k=-300 * n) for n in range(2)) > 0, 32),
+    "window and an array": WINDOW & (np.arange(N) % 7 > 0)[None],
+    "padding": WINDOW & KeyLengths(N // 2),
+}
+
+
+class PlannedError(Exception):
+    """Ends a call before it computes."""
+
+
+def plan_of(call: Callable[[], object]) -> cqs.Plan:
+    with patch.object(LocalEngine, "run", side_effect=PlannedError) as run, pytest.raises(PlannedError):
+        call()
+    return run.call_args.args[0]
+
+
+def backward_plan(heads: int, n: int, x: Any = None, **options: Any) -> cqs.Plan:
+    ones = np.broadcast_to(np.float32(1), (heads, n, 64))
+    inputs, options = [ones if x is None else x] * 5, {"engine": LocalEngine(2), "mask": WINDOW} | options
+    return plan_of(partial(cqs.attention_backward, *inputs, ones[..., 0], **options))
+
+
+def random_arrays(width: int) -> np.ndarray:
+    return np.random.default_rng(0).standard_normal((4, 1, N, width), dtype=np.float32)
+
+
+@given(mask=masks(300), W=st.integers(1, 40))
+def test_no_task_reads_more_than_its_reach(mask: Mask | None, W: int) -> None:
+    plan = cqs.plan(*[(1, 300, 1)] * 3, mask=mask, workers=W, strategy="tiles")
+    reach = Reach.of(plan.problem, W, most_keys=300)
+    assert reach is not None
+    for task in replace(plan, grain=Grain(row_groups=W)).tasks():
+        assert sum(map(len, task.key_groups)) <= reach.n_keys
+        assert len(task.key_groups) <= reach.n_runs
+    assert Reach.of(plan.problem, W, most_keys=reach.n_keys - 1) is None
+
+
+@pytest.mark.parametrize("kernel", ["numba", "blockwise"])
+@pytest.mark.parametrize("name", LOCAL)
+def test_gradients_of_groups_of_queries_are_exact_and_within_the_budget(name: str, kernel: str) -> None:
+    (dout, *qkv), mask = random_arrays(16), LOCAL[name]
+    into = [np.full_like(x, np.nan) for x in qkv]
+    forward = cqs.attention(*qkv, mask=mask, return_lse=True)
+    backward = partial(cqs.attention_backward, dout, *qkv, *forward, mask=mask, kernel=kernel, into=into)
+    cqs.attention_backward(*(x[:, :9] for x in (dout, *qkv, *forward)), kernel=kernel)  # loads the kernel
+    with plans() as chosen, tracing():
+        backward(memory=12 * MIB, engine=LocalEngine(2))
+        assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 12 * MIB
+    assert chosen[0].reach is not None
+    assert verify_gradients(into, dout, *qkv, *forward, mask=mask).passed
+
+
+def test_a_map_of_groups_of_queries_counts_the_visible_pairs() -> None:
+    x, mask = np.zeros((1, N, 8), np.float32), Documents([64] * (N // 64)) | Sinks(64)
+    lse = cqs.attention(x, x, x, mask=mask, return_lse=True)[1]
+    with plans() as chosen, tracing():
+        found = cqs.attention_map(x, x, lse, mask=mask, rows=4, columns=4, memory=3 * MIB, engine=LocalEngine(2))
+        assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 3 * MIB
+    assert chosen[0].reach is not None
+    np.testing.assert_allclose(found[0], (np.eye(4) + np.eye(4)[0]) / 2, rtol=1e-5)
+
+
+def test_gradients_of_one_head_take_little_more_memory_than_they_have() -> None:
+    x = np.ones((1, 8 * N, 64), np.float32)
+    backward = partial(cqs.attention_backward, mask=WINDOW, engine=LocalEngine(2))
+    backward(*[x[:, :9]] * 5, x[:, :9, 0])  # loads the kernel
+    with tracing():
+        backward(*[x] * 5, x[..., 0])
+        assert get_traced_memory()[1] < 1.3 * 3 * x.nbytes
+
+
+def test_the_number_of_tasks_under_a_budget_grows_with_the_length_and_not_with_its_square() -> None:
+    short, long = (backward_plan(1, n, memory=3 * 256 * n + 32 * MIB) for n in (1 << 18, 1 << 22))
+    assert len(long) <= 16 * len(short)
+    assert long.traffic.read < 1.1 * 3 * 256 * (1 << 22)
+
+
+def test_the_least_budget_is_named() -> None:
+    with pytest.raises(BudgetError) as refused:
+        backward_plan(1, 4 * N, memory=1)
+    assert backward_plan(1, 4 * N, memory=least_named(refused.value)).grain.row_groups
+
+
+@pytest.mark.parametrize(
+    ("heads", "options"),
+    [(4, {}), (1, {"workers": 1}), (1, {"strategy": "cqs"}), (1, {"mask": Causal()}), (1, {"engine": LocalEngine(64)})],
+    ids=["no shares", "workers", "strategy", "not local", "too few tasks"],
+)
+def test_other_calls_keep_their_quorums(heads: int, options: dict[str, Any]) -> None:
+    assert backward_plan(1, N).strategy == "tiles"
+    assert backward_plan(heads, N, **options).strategy == "cqs"
+
+
+def test_groups_of_queries_have_several_chunks() -> None:
+    x = zarr.ones((1, 1 << 20, 64), chunks=(1, 1 << 14, 64), dtype="float32")
+    assert len(backward_plan(1, 1 << 20, x)) == 16
+
+
+@pytest.mark.parametrize(
+    ("mask", "has_runs"),
+    [(WINDOW | Sinks(4), False), (LOCAL["documents"], False), (WINDOW | Causal(), True), (~WINDOW, True)],
+)
+def test_only_queries_with_many_keys_get_second_sums(mask: Mask, has_runs: bool) -> None:
+    assert Grain(keys=128).has_runs(cqs.plan(*[(1, N, 1)] * 3, mask=mask).problem) == has_runs
+
+
+@pytest.mark.parametrize("W", [1, 2, 3, 4, 20, 57, 64, 202])
+def test_strips_are_the_tiles_that_a_worker_owns(W: int) -> None:
+    layout = QuorumLayout(1000, quorums := cqs.CyclicQuorumSet(W))
+    for i in range(W):
+        assert tuple((x.query.index, key.index) for x in layout.strips(i) for key in x.keys) == quorums.tiles(i)
+
+
+@given(mask=masks(400), W=st.sampled_from([210, 273, 553]), i=st.integers(0, 209))
+def test_a_task_of_many_has_the_tiles_with_visible_pairs(mask: Mask | None, W: int, i: int) -> None:
+    plan, whole = (cqs.plan(*[(1, 400, 1)] * 3, mask=x, workers=W) for x in (mask, None))
+    seen = plan.problem.mask.visible(np.arange(400)[:, None], np.arange(400))
+    tiles = [x for x in whole.task(i).tiles if seen[np.ix_(x.query.tokens, x.key.tokens)].any()]
+    assert list(plan.task(i).tiles) == tiles
+
+
+def test_tiles_out_of_reach_are_not_classified() -> None:
+    plan = cqs.plan(*[(1, 1 << 20, 1)] * 3, mask=WINDOW, workers=2451)
+    with patch.object(SlidingWindow, "classify", autospec=True, side_effect=SlidingWindow.classify) as classify:
+        assert len(plan.task(77).tiles) == classify.call_count == 2
+
+
+@pytest.mark.parametrize(("width", "n_blocks"), [(100, 2), (4000, 1)])
+def test_array_code_halves_its_blocks_under_a_narrow_window(width: int, n_blocks: int) -> None:
+    assert len(sparse_rows(Region.whole(N, N, SlidingWindow(width)), range(8192, 8704))) == n_blocks
