@@ -22,7 +22,7 @@ from cqs.kernels.blocks import sparse_rows
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, Ranges, Sinks, SlidingWindow
 from cqs.schedule import Grain
 from cqs.schedule.layout import QuorumLayout
-from cqs.schedule.local import Reach
+from cqs.schedule.local import LocalCut
 from cqs.verify import verify_gradients
 
 N, WINDOW = 1 << 15, SlidingWindow(20)
@@ -57,14 +57,14 @@ def random_arrays(width: int) -> np.ndarray:
 
 
 @given(mask=masks(300), W=st.integers(1, 40))
-def test_no_task_reads_more_than_its_reach(mask: Mask | None, W: int) -> None:
+def test_no_task_reads_more_than_the_cut_says(mask: Mask | None, W: int) -> None:
     plan = cqs.plan(*[(1, 300, 1)] * 3, mask=mask, workers=W, strategy="tiles")
-    reach = Reach.of(plan.problem, W, most_keys=300)
-    assert reach is not None
+    cut = LocalCut.of(plan.problem, W, most_keys=300)
+    assert cut is not None
     for task in replace(plan, grain=Grain(row_groups=W)).tasks():
-        assert sum(map(len, task.key_groups)) <= reach.n_keys
-        assert len(task.key_groups) <= reach.n_runs
-    assert Reach.of(plan.problem, W, most_keys=reach.n_keys - 1) is None
+        assert sum(map(len, task.key_groups)) <= cut.n_keys
+        assert len(task.key_groups) <= cut.n_runs
+    assert LocalCut.of(plan.problem, W, most_keys=cut.n_keys - 1) is None
 
 
 @pytest.mark.parametrize("kernel", ["numba", "blockwise"])
@@ -78,7 +78,7 @@ def test_gradients_of_groups_of_queries_are_exact_and_within_the_budget(name: st
     with plans() as chosen, tracing():
         backward(memory=12 * MIB, engine=LocalEngine(2))
         assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 12 * MIB
-    assert chosen[0].reach is not None
+    assert chosen[0].local is not None
     assert verify_gradients(into, dout, *qkv, *forward, mask=mask).passed
 
 
@@ -88,7 +88,7 @@ def test_a_map_of_groups_of_queries_counts_the_visible_pairs() -> None:
     with plans() as chosen, tracing():
         found = cqs.attention_map(x, x, lse, mask=mask, rows=4, columns=4, memory=3 * MIB, engine=LocalEngine(2))
         assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 3 * MIB
-    assert chosen[0].reach is not None
+    assert chosen[0].local is not None
     np.testing.assert_allclose(found[0], (np.eye(4) + np.eye(4)[0]) / 2, rtol=1e-5)
 
 
@@ -121,6 +121,16 @@ def test_the_least_budget_is_named() -> None:
 def test_other_calls_keep_their_quorums(heads: int, options: dict[str, Any]) -> None:
     assert backward_plan(1, N).strategy == "tiles"
     assert backward_plan(heads, N, **options).strategy == "cqs"
+
+
+def test_many_heads_with_calls_of_their_own_stay_in_one_task() -> None:
+    assert len(backward_plan(32, N, bias=cqs.scores.ALiBi((0.5,) * 32))) == 1
+
+
+@pytest.mark.parametrize("memory", [None, 350 * MIB])
+def test_all_threads_share_the_group_that_has_all_the_work(memory: int | None) -> None:
+    plan = backward_plan(2, 2 * N, mask=KeyLengths(4096, 4096), memory=memory)
+    assert (plan.setting.threads, plan.setting.in_flight) == (2, 1)
 
 
 def test_groups_of_queries_have_several_chunks() -> None:

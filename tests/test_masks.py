@@ -106,8 +106,8 @@ def test_classify_says_empty_or_full_exactly_where_the_pairs_are(mask: Mask, row
 
 
 @given(mask=masks, rows=runs)
-def test_no_query_sees_more_keys_than_the_extent(mask: Mask, rows: range) -> None:
-    assert seen(mask, rows, range(130)).sum(axis=1).max(initial=0) <= mask.extent
+def test_no_query_sees_more_keys_than_most_seen(mask: Mask, rows: range) -> None:
+    assert seen(mask, rows, range(130)).sum(axis=1).max(initial=0) <= mask.most_seen
 
 
 @given(mask=masks, rows=runs, cols=runs)

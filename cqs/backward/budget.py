@@ -4,13 +4,14 @@ from dataclasses import dataclass
 from math import prod
 
 from cqs.backward.candidate import GradientCandidate
-from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.problem import DTYPES
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
     BACKWARD_SHARES,
     BACKWARD_TABLES,
     MERGE_BLOCK,
+    SPAN_BYTES,
+    backward_shares,
     backward_table_bytes,
     shared_table_bytes,
 )
@@ -85,13 +86,17 @@ class BackwardCandidate(GradientCandidate):
         n_entries, kv_heads = largest_block(self.problem, self.grain)
         n_calls, n_heads = (n_entries, kv_heads) if self._is_by_entry else (1, n_entries * kv_heads)
         has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
-        return max(n_calls * n_heads * (-(-BACKWARD_SHARES // max(n_heads, 1)) if has_shares else 1), 1)
+        p = self.problem
+        n_rows = p.n_heads // p.n_kv_heads * p.n_queries // (self.workers if self.local else 1)
+        n_shares = backward_shares(n_heads, n_rows, p.n_keys, p.width + p.value_width, p.mask) if has_shares else 1
+        return max(n_calls * n_heads * n_shares, 1)
 
     @property
     def is_lean_alone(self) -> bool:
-        """Whether the sums of a single task become the gradients, and it has no others for shares of its rows."""
+        """Whether the sums of a single task become the gradients, and those of shares are fewer than its key heads."""
         has_shares = self._is_compiled and self._kv_heads_of_a_call < BACKWARD_SHARES
-        return self.setting.output == "new" and not (self.is_staged or has_shares)
+        are_many = (BACKWARD_SHARES - 1) * self.setting.threads >= prod(self.problem.batch) * self.problem.n_kv_heads
+        return self.setting.output == "new" and not (self.is_staged or (has_shares and are_many))
 
     @property
     def remedy(self) -> str:

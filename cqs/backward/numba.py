@@ -33,10 +33,10 @@ from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, plac
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
-    BACKWARD_SHARES,
     LONGEST_VECTOR,
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
+    backward_shares,
     backward_table_bytes,
     shared_table_bytes,
 )
@@ -153,11 +153,12 @@ class Call:
         masked = most_rows(region, BACKWARD_LANES, self.tables.most_bytes)
         return row_blocks(region, BACKWARD_LANES, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
 
-    @property
+    @lazy_property
     def n_shares(self) -> int:
         """Number of shares that the rows of a key head are split into."""
-        n_heads = self.shape.batch * self.shape.kv_heads
-        return min(-(-BACKWARD_SHARES // n_heads), len(self.blocks)) if self.shape.is_shared else 1
+        x, mask = self.shape, self.variation.region.mask
+        n = backward_shares(x.batch * x.kv_heads, x.shared * x.n_queries, x.n_keys, x.width + x.value_width, mask)
+        return min(n, len(self.blocks)) if x.is_shared else 1
 
     @lazy_property
     def targets(self) -> list[Sequence[KeyChunk]]:

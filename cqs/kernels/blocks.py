@@ -100,7 +100,7 @@ def sparse_rows(region: Region, rows: range) -> list[range]:
     if region.mask.query_step:
         starts = list(accumulate(map(len, region.queries), initial=0))
         parts, gain = _steps(region, starts, rows, LEAST_STEP), _GAIN_OF_STEPS
-    elif region.mask.extent < inf:
+    elif region.mask.most_seen < inf:
         parts, gain = _in_vectors(rows, _LOCAL_ROWS, 1), _GAIN_OF_HALVES
     else:
         return [rows]

@@ -52,7 +52,7 @@ def is_scattered(mask: Mask, n_rows: int) -> bool:
 
 def is_narrow(mask: Mask, n_rows: int, n_columns: int) -> bool:
     """Whether a block under a local mask would be halved into rectangles, few of which are all visible."""
-    return mask.extent < inf and mask.most_spans > 0 and pairs_at_once(n_rows) < n_rows * n_columns <= _NARROW_PAIRS
+    return mask.most_seen < inf and mask.most_spans > 0 and pairs_at_once(n_rows) < n_rows * n_columns <= _NARROW_PAIRS
 
 
 def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_owned: Booleans) -> Iterator[Hidden]:

@@ -189,9 +189,9 @@ class And(_Pair):
         return self.left.has_spans and self.right.has_spans
 
     @property
-    def extent(self) -> float:
+    def most_seen(self) -> float:
         """The smaller one of both masks."""
-        return min(self.left.extent, self.right.extent)
+        return min(self.left.most_seen, self.right.most_seen)
 
     @lazy_property
     def most_spans(self) -> int:
@@ -255,9 +255,9 @@ class Or(_Pair):
         return isinstance(self.left, OF_FIRST_KEYS) and isinstance(self.right, OF_FIRST_KEYS)
 
     @property
-    def extent(self) -> float:
+    def most_seen(self) -> float:
         """Sum of those of both masks."""
-        return self.left.extent + self.right.extent
+        return self.left.most_seen + self.right.most_seen
 
     @lazy_property
     def most_spans(self) -> int:

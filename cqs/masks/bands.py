@@ -151,7 +151,7 @@ class SlidingWindow(_Band):
         object.__setattr__(self, "offset", entries("offset", self.offset, _whole))
 
     @property
-    def extent(self) -> float:
+    def most_seen(self) -> float:
         """The keys of a window."""
         return self.left + 1 + self.right
 
@@ -218,7 +218,7 @@ class Sinks(Mask):
         return True
 
     @property
-    def extent(self) -> float:
+    def most_seen(self) -> float:
         """The number of sinks."""
         return self.n
 

@@ -145,7 +145,7 @@ class Documents(Mask):
         return True
 
     @lazy_property
-    def extent(self) -> float:
+    def most_seen(self) -> float:
         """The keys of the longest document, or of a window."""
         longest = max((max(keys, default=0) for _, _, keys in self._entries()), default=0)
         return longest if self.window is None else min(longest, self.window + 1)

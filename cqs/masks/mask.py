@@ -102,8 +102,8 @@ class Mask(ABC):
         return int(self.has_spans and self.has_edges)
 
     @property
-    def extent(self) -> float:
-        """Upper bound of the total length of a few spans that contain all keys of any one query; it may be infinite."""
+    def most_seen(self) -> float:
+        """Most keys in the windows, documents or sinks that a query is limited to. Infinite if there are none."""
         return math.inf
 
     @property

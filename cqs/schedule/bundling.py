@@ -3,7 +3,7 @@
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
-from math import prod
+from math import inf, prod
 from operator import attrgetter
 from typing import TypeVar
 
@@ -141,12 +141,17 @@ def _seen(strip: Strip, mask: Mask, is_trimmed: bool) -> list[Group]:
     if mask.hides_nothing:
         return [key for key in strip.keys if key.start < key.stop]
     queries, keys = strip.query.tokens, strip.keys
-    if len(keys) > _FEW_TILES and not mask.query_step:  # blocks would be looked up in the gaps between groups, too
+    if len(keys) > _FEW_TILES and _may_be_local(mask):
         keys = tuple(keys[n] for met in groups_in_reach(mask, queries, keys) for n in met)
     visible = [key for key in keys if (tokens := key.tokens) and mask.classify(queries, tokens) is not Coverage.EMPTY]
     if not is_trimmed:
         return visible
     return [part for key in visible for part in trimmed(key, queries, mask)]
+
+
+def _may_be_local(mask: Mask) -> bool:
+    """Whether asking for the reach of a strip saves time. Blocks would be looked up between its groups, too."""
+    return not mask.query_step and (mask.most_seen < inf or bool(mask.arrays))
 
 
 def groups_in_reach(mask: Mask, queries: range, keys: Sequence[Group]) -> tuple[range, ...]:

@@ -67,7 +67,7 @@ class Grain:
 
     def has_runs(self, problem: AttentionProblem) -> bool:
         """Whether a query may see more keys than a run has, so that streamed queries need two sums each."""
-        return self.is_streamed and problem.n_keys > self.keys_of_a_run and problem.mask.extent > self.keys_of_a_run
+        return self.is_streamed and problem.n_keys > self.keys_of_a_run and problem.mask.most_seen > self.keys_of_a_run
 
     @property
     def divides(self) -> str:

@@ -25,7 +25,7 @@ from cqs.schedule.budget import (
 from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.cut import Cut
-from cqs.schedule.local import Reach, local_choices, usual_reach
+from cqs.schedule.local import LocalCut, local_choices
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.plan_cache import cached_plan
 from cqs.schedule.settings import n_head_blocks
@@ -40,8 +40,11 @@ __all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within", "pla
 
 SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
-_LEAST_TURNS = 4  # groups of queries for each task that runs at a time, since they may differ in work
-_LEAST_CHUNKS = 4  # of a file in such a group, since those at its ends are read twice
+# Limits for groups of queries under a local mask, if there is no budget
+_LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
+_LEAST_CHUNKS = 4  # of a file in a group, since those at its ends are read twice
+_LEAST_TURNS = 4  # groups for each task that runs at a time; fewer would save no memory
+_MOST_SLOWDOWN = 1.15  # by uneven work
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
 _FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s of a thread; bytes/s and s/task, one at a time
 
@@ -62,7 +65,7 @@ class PassCandidate(ABC):
         See `Plan`.
     is_staged : bool
         Whether inputs are read into memory.
-    reach : Reach, optional
+    local : LocalCut, optional
         What the mask leaves of the keys of a task, if only the queries are cut.
     """
 
@@ -72,7 +75,7 @@ class PassCandidate(ABC):
     grain: Grain
     setting: Setting
     is_staged: bool
-    reach: Reach | None = field(default=None, kw_only=True)
+    local: LocalCut | None = field(default=None, kw_only=True)
 
     @abstractmethod
     def projected_bytes(self) -> int:
@@ -111,18 +114,18 @@ class PassCandidate(ABC):
     @property
     def n_groups(self) -> int:
         """Most runs of consecutive queries, or keys, that a task has."""
-        if self.reach is not None:
-            return self.reach.n_runs
+        if self.local is not None:
+            return self.local.n_runs
         return cover_size(self.workers) if self.strategy == "cqs" else 1
 
     @property
     def sizes(self) -> TaskSizes:
         """Upper bounds of the sizes of the tasks."""
         sizes = bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
-        if self.reach is None:
+        if self.local is None:
             return sizes
-        n_keys = self.reach.n_keys
-        return replace(sizes, call_keys=n_keys, key_tokens=n_keys, ahead_keys=n_keys, key_groups=self.reach.n_runs)
+        n_keys = self.local.n_keys
+        return replace(sizes, call_keys=n_keys, key_tokens=n_keys, ahead_keys=n_keys, key_groups=self.local.n_runs)
 
     def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
         """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
@@ -144,6 +147,7 @@ class PassCandidate(ABC):
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
         """Return the time for some operations and bytes. A query on disk may come with `more_width` other numbers."""
         p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
+        flops *= self.local.slowdown(setting.in_flight) if self.local else 1
         seconds = flops / n_tasks / _FLOPS * self._task_times + n_tasks * _TASK_SECONDS + moved / _BYTES
         if not setting.chunks:
             return seconds
@@ -215,19 +219,35 @@ def plan_without_budget(
     is_staged = inputs["q"].is_staged or inputs["k"].is_staged
     alone = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged)
     scheduler = replace(scheduler, setting=replace(scheduler.setting, call_parts=alone.call_parts))
-    plan, reach = cached_plan(scheduler, problem), None
+    plan, local = cached_plan(scheduler, problem), None
     if plan.setting.executor_workers:
         return plan
-    may_gain = scheduler.workers is None and scheduler.strategy == "auto" and (len(plan) > 1 or not alone.is_lean_alone)
-    chunk_tokens = max((chunk[-1] for chunk in map(chunk_of, inputs.values()) if chunk), default=0)
-    if may_gain and (usual := usual_reach(problem, _LEAST_CHUNKS * chunk_tokens)) is not None:
-        by_rows = scheduler.plan_cut(problem, Cut("tiles", usual.workers, None, Grain(row_groups=usual.workers)))
-        if len(by_rows) >= _LEAST_TURNS * by_rows.setting.in_flight:
-            plan, reach = by_rows, usual
+    if scheduler.workers is None and scheduler.strategy == "auto" and (len(plan) > 1 or not alone.is_lean_alone):
+        plan, local = _local_plan(problem, scheduler, inputs) or (plan, None)
     if is_staged:
-        chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, reach=reach)
+        chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
         check_memory(problem, None, chosen.projected_bytes)
     return plan
+
+
+def _local_plan(
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+) -> tuple[Plan, LocalCut] | None:
+    """Return a plan that cuts only the queries, if its tasks hold little and keep all threads busy."""
+    setting = scheduler.setting
+    n_heads = problem.n_batch_heads if problem.mask.is_shared and not setting.changes_scores else 1  # of a kernel call
+    for_a_call = _CALL_NUMBERS // max(n_heads * (problem.width + problem.value_width), 1)
+    for_chunks = (_LEAST_CHUNKS * chunk[-1] for chunk in map(chunk_of, inputs.values()) if chunk)
+    local = LocalCut.finest(problem, least_rows=max(_LEAST_ROWS, for_a_call, *for_chunks))
+    if local is None:
+        return None
+    plan = scheduler.plan_cut(problem, Cut("tiles", local.workers, None, Grain(row_groups=local.workers)))
+    if len(plan) < _LEAST_TURNS * plan.setting.in_flight:
+        return None
+    if local.slowdown(plan.setting.in_flight) <= _MOST_SLOWDOWN:
+        return plan, local
+    can_share = setting.call_parts >= setting.threads
+    return (replace(plan, setting=replace(plan.setting, in_flight=1)), local) if can_share else None
 
 
 @contextmanager
@@ -247,7 +267,7 @@ def _families(
     make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> Iterator[Iterator[C]]:
     """Yield families of candidates that differ only in their numbers of workers, which increase."""
-    reach_of = cache(partial(Reach.of, problem, most_keys=problem.n_keys // 2))
+    cut_into = cache(partial(LocalCut.of, problem, most_keys=problem.n_keys // 2))
 
     def for_any_mask(strategy: str, grain: Grain, setting: Setting) -> Iterator[C]:
         for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
@@ -255,8 +275,8 @@ def _families(
 
     def for_a_local_mask(grain: Grain, setting: Setting) -> Iterator[C]:
         for W in local_choices(problem):
-            if W * n_head_blocks(problem, grain) >= _LEAST_TURNS * setting.in_flight and (reach := reach_of(W)):
-                yield make("tiles", W, replace(grain, row_groups=W), setting, reach=reach)
+            if local := cut_into(W):
+                yield make("tiles", W, replace(grain, row_groups=W), setting, local=local)
 
     for strategy, setting, heads, block_bytes in _ways(problem, scheduler, inputs):
         grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)

@@ -16,12 +16,13 @@ from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
 from cqs.kernels.numba.scores import Changes, changes_of, no_changes
 from cqs.kernels.numba.seen import BlockTables
-from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
+from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
+from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.schedule.scratch import PAIR_BYTES
 from cqs.types import Booleans
 

@@ -11,14 +11,14 @@ from cqs.backend.threads import raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
 from cqs.kernels.numba.pairs import table_of_pairs
-from cqs.kernels.numba.spans import SPAN_BYTES, table_of_spans
+from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_steps
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
-from cqs.schedule.block_sizes import TILE_KEYS, pairs_at_once
+from cqs.schedule.block_sizes import SPAN_BYTES, TILE_KEYS, pairs_at_once
 from cqs.types import Booleans, Integers
 
 __all__ = ["BlockTables"]

@@ -13,9 +13,8 @@ from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
 from cqs.types import Booleans, Integers
 
-__all__ = ["SPAN_BYTES", "table_of_spans"]
+__all__ = ["table_of_spans"]
 
-SPAN_BYTES = 64  # temporary bytes for each row and run of keys: eight numbers
 _FAR = np.iinfo(np.int64).max
 
 

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, layers_of, n_layers
-from cqs.kernels.numba.spans import SPAN_BYTES
 from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
 from cqs.masks.cases import Cases
+from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.types import Booleans, Integers
 
 __all__ = ["StepBytes", "step_bytes", "tables_of_steps"]
