@@ -1,7 +1,6 @@
 """Finding what a mask hides in a block of scores, for kernels that are written with arrays."""
 
 from collections.abc import Iterator
-from math import inf
 from types import EllipsisType
 from typing import Literal
 
@@ -27,6 +26,7 @@ _SPAN_BYTES = 64  # temporary memory for each span of each row
 _MANY_HEADS = 4  # that share a mask; from there on, turning it into numbers for `fmin` pays
 _SHORT_RUN = 32  # columns; shorter runs of hidden pairs are slow to copy
 _NARROW_PAIRS = 1 << 18  # half of a usual block
+_FEW_BLOCKS = 6  # that the longest row may fill; most documents are much shorter
 _FEW_EDGES = 4  # of a row of blocks: bands and triangles have large rectangles that need no evaluation
 
 
@@ -52,7 +52,8 @@ def is_scattered(mask: Mask, n_rows: int) -> bool:
 
 def is_narrow(mask: Mask, n_rows: int, n_columns: int) -> bool:
     """Whether a block under a local mask would be halved into rectangles, few of which are all visible."""
-    return mask.most_seen < inf and mask.most_spans > 0 and pairs_at_once(n_rows) < n_rows * n_columns <= _NARROW_PAIRS
+    is_local = mask.most_seen <= _FEW_BLOCKS * n_columns and mask.most_spans > 0
+    return is_local and pairs_at_once(n_rows) < n_rows * n_columns <= _NARROW_PAIRS
 
 
 def hidden_by_pairs(mask: Mask, row: int, queries: range, keys: Integers, is_owned: Booleans) -> Iterator[Hidden]:

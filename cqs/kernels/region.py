@@ -173,7 +173,8 @@ class Region(Axes):
         hidden : NumPy array of bool, or True
             Which scores of the window are hidden, `(rows, columns)`; True for all of them.
         """
-        if any(pieces) and self._is_mixed(rows, pieces):
+        n_columns = sum(map(len, pieces))
+        if n_columns and (is_scattered(self.mask, len(rows)) or is_narrow(self.mask, len(rows), n_columns)):
             yield from self._hidden_by_pairs(rows, pieces)
             return
         for window, part in self._hidden_parts(rows, tuple(pieces)):
@@ -270,13 +271,6 @@ class Region(Axes):
             if (i, j) not in self.foreign:
                 seen[row : row + len(queries), column : column + len(keys)] = self.mask.block(queries, keys)
         return seen
-
-    def _is_mixed(self, rows: range, pieces: Sequence[range]) -> bool:
-        """Whether most rectangles of a block are likely to be partly visible, so that it is not worth asking each."""
-        if is_scattered(self.mask, len(rows)):
-            return True
-        may_be_mixed = is_narrow(self.mask, len(rows), sum(map(len, pieces)))
-        return may_be_mixed and any(self.coverage(rows, piece) is not Coverage.FULL for piece in pieces)
 
     def _hidden_parts(self, rows: range, pieces: tuple[range, ...]) -> list[HiddenPart]:
         """Return the rectangles in which a block is hidden, fully or in part; cached for all heads."""
