@@ -18,6 +18,7 @@ from cqs.errors import BudgetError
 from cqs.masks import Causal
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.tangents import Direction, Point, gradient_tangents, output_tangents
+from cqs.units import parse_bytes
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 
@@ -99,3 +100,19 @@ def test_the_budget_that_an_error_names_works() -> None:
     with pytest.raises(BudgetError, match=r"raise it: the tangents themselves take 4\.6 MiB") as caught:
         output_tangents(x, dot)
     output_tangents(replace(x, memory=least_named(caught.value)), dot)
+
+
+def test_groups_of_queries_under_a_local_mask_stay_within_the_budget() -> None:
+    q, mask = np.ones((1, 1 << 15, 64), np.float32), cqs.masks.SlidingWindow(9) | cqs.masks.Sinks(2)
+    x, dot = point(q, q, q, mask=mask, engine=LocalEngine(2)), Direction(q, q, q, None, None)
+    known = output_tangents(x, dot)
+
+    def run(memory: int) -> Any:
+        return gradient_tangents(replace(x, memory=memory), dot, known, q, x.lse, asks_sinks=False, asks_bias=False)
+
+    with pytest.raises(BudgetError) as caught:
+        run(1)
+    memory = parse_bytes("memory", least_named(caught.value)) + (4 << 20)
+    with plans() as chosen:
+        measured(partial(run, memory), memory)
+    assert chosen[0].local is not None

@@ -157,7 +157,7 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def _table_seconds(self) -> float:
-        """Time to find out which keys the rows see. It is spent in Python, for each head if tables are small."""
+        """Time to find out which keys the rows see. It is spent in Python, at worst for each head."""
         p, block_bytes = self.problem, self.grain.block_bytes
         if not self._is_compiled or p.mask.hides_nothing:
             return 0.0

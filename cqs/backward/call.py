@@ -137,7 +137,8 @@ def attention_backward(
         merged. By default 0.
     workers : int, optional
         W, as for `cqs.attention`. It may differ from the forward pass. Threads share the key heads of a task, so the
-        default is larger if there are many more threads than key heads.
+        default is larger if there are many more threads than key heads. If neighbouring queries of a long sequence see
+        few keys, as under a window, the default may be groups of queries, each with only the keys that it sees.
     memory : int or str, optional
         Maximum number of bytes to hold beyond the caller's arrays, as in "2 GiB". It covers gradients, results of
         tasks, data read from files, and blocks of scores. Workers, heads per task, block size and threads are chosen to

@@ -79,7 +79,7 @@ def attention_map(
         starting with 0, for example to make each sentence a bin. With T and S, or more, the map has every single
         weight.
     workers : int, optional
-        W, as for `cqs.attention`.
+        W, as for `cqs.attention_backward`.
     memory : int or str, optional
         Maximum number of bytes to hold beyond the caller's arrays, as in "2 GiB". It covers the map and its sums, the
         log-sum-exps if they are computed here, data read from files, and blocks of scores.
