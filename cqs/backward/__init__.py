@@ -1,4 +1,4 @@
-"""The backward pass: gradients of attention, computed in the same tasks as attention itself."""
+"""The backward pass: gradients of attention, computed in independent tasks like attention itself."""
 
 from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape

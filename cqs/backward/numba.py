@@ -2,8 +2,8 @@
 
 A thread takes all queries that share a key head at a time, so no other thread adds to the gradients of these keys. If
 there are few key heads, their rows are also split into shares, and the sums of the shares are added in the end. Shares
-and the order of summation depend only on shapes, so the gradients are bitwise identical for any number of threads. The
-work on one block is in `cqs.kernels.compiled.backward`.
+and the order of summation depend only on shapes and mask, so the gradients are bitwise identical for any number of
+threads. The work on one block is in `cqs.kernels.compiled.backward`.
 """
 
 import itertools
