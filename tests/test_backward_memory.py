@@ -95,10 +95,10 @@ def test_no_more_is_held_than_projected(
     ("shapes", "options"),
     [
         ([(8, 3000, 64)] * 4, {"memory": "1 GiB", "workers": 7, "engine": LocalEngine(2)}),  # mostly results
-        ([(1, 9000, 64)] * 4, {"memory": "64 MiB", "workers": 1, "engine": LocalEngine(2)}),  # mostly shares
+        ([(1, 9000, 64)] * 4, {"memory": "64 MiB", "workers": 1, "engine": LocalEngine(2)}),  # mostly sums of threads
         ([(4, 2000, 16)] * 4, {"memory": "1 GiB", "kernel": "blockwise", "engine": LocalEngine(2), "softcap": 2.0}),
     ],
-    ids=["results", "shares", "blocks"],
+    ids=["results", "sums", "blocks"],
 )
 def test_not_much_more_is_projected_than_held(shapes: list[tuple[int, ...]], options: dict[str, Any]) -> None:
     dout, q, k, v = drawn(*shapes)

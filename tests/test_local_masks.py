@@ -1,7 +1,7 @@
 """Under windows and documents, long sequences take time and memory in proportion to what queries see."""
 
+import pickle
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from tracemalloc import get_traced_memory
 from typing import Any
@@ -16,17 +16,20 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.errors import BudgetError
+from cqs.errors import BudgetError, OptionError
 from cqs.kernels import Region
 from cqs.kernels.blocks import sparse_rows
 from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, Ranges, Sinks, SlidingWindow
-from cqs.schedule import Grain
+from cqs.schedule import Grain, Setting
 from cqs.schedule.layout import QuorumLayout
-from cqs.schedule.local import LocalCut
+from cqs.schedule.local import LocalCut, Reach
 from cqs.verify import verify_gradients
 
 N, WINDOW = 1 << 15, SlidingWindow(20)
+LONGFORMER = WINDOW | Sinks(3) | KeyLengths(N, 3)
 LOCAL = {
+    "global tokens": LONGFORMER,
+    "a long document": Documents([64] * (N // 64 - 80) + [80 * 64], is_causal=True),
     "window and sinks": WINDOW | Sinks(3),
     "documents": documents_of([70, 1, 0, 33], N) & Causal(),
     "ranges": Ranges(np.arange(N)[::-1] - 9, np.arange(N)[::-1] + 9),
@@ -56,15 +59,31 @@ def random_arrays(width: int) -> np.ndarray:
     return np.random.default_rng(0).standard_normal((4, 1, N, width), dtype=np.float32)
 
 
-@given(mask=masks(300), W=st.integers(1, 40))
-def test_no_task_reads_more_than_the_cut_says(mask: Mask | None, W: int) -> None:
-    plan = cqs.plan(*[(1, 300, 1)] * 3, mask=mask, workers=W, strategy="tiles")
-    cut = LocalCut.of(plan.problem, W, most_keys=300)
-    assert cut is not None
-    for task in replace(plan, grain=Grain(row_groups=W)).tasks():
-        assert sum(map(len, task.key_groups)) <= cut.n_keys
-        assert len(task.key_groups) <= cut.n_runs
-    assert LocalCut.of(plan.problem, W, most_keys=cut.n_keys - 1) is None
+@given(mask=masks(300), n_groups=st.integers(1, 20), most_keys=st.integers(9, 300), most_runs=st.integers(1, 4))
+def test_tasks_of_a_cut_own_each_visible_pair_once_and_are_no_larger_than_it_says(
+    mask: Mask | None, n_groups: int, most_keys: int, most_runs: int
+) -> None:
+    problem, owners = cqs.plan(*[(1, 300, 1)] * 3, mask=mask).problem, np.zeros((300, 300), int)
+    with patch.multiple("cqs.schedule.local", MOST_GAP=2, _MOST_RUNS=most_runs):
+        cut = LocalCut(Reach.of(problem, n_groups), most_keys)
+        plan = cut.plan(Grain(), Setting())
+        tasks = list(plan.tasks())
+    for task in tasks:
+        assert sum(map(len, task.key_groups)) <= cut.sizes.key_tokens <= most_keys
+        assert len(task.key_groups) <= cut.sizes.key_groups <= most_runs
+        for tile in task.tiles:
+            owners[np.ix_(tile.query.tokens, tile.key.tokens)] += 1
+    assert (problem.mask.visible(np.arange(300)[:, None], np.arange(300)) <= owners).all()
+    assert owners.max() <= 1
+    assert [row for i in range(len(plan)) for row in plan.completed_rows(i)] == list(range(300))
+
+
+def test_an_engine_can_pickle_and_print_the_plan() -> None:
+    plan = backward_plan(1, N, mask=LONGFORMER)
+    assert list(pickle.loads(pickle.dumps(plan)).tasks()) == list(plan.tasks())
+    assert "11 tasks, groups of queries" in str(plan)
+    with pytest.raises(OptionError, match="pickle it"):
+        plan.to_json()
 
 
 @pytest.mark.parametrize("kernel", ["numba", "blockwise"])
@@ -76,8 +95,8 @@ def test_gradients_of_groups_of_queries_are_exact_and_within_the_budget(name: st
     backward = partial(cqs.attention_backward, dout, *qkv, *forward, mask=mask, kernel=kernel, into=into)
     cqs.attention_backward(*(x[:, :9] for x in (dout, *qkv, *forward)), kernel=kernel)  # loads the kernel
     with plans() as chosen, tracing():
-        backward(memory=12 * MIB, engine=LocalEngine(2))
-        assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 12 * MIB
+        backward(memory=6 * MIB, engine=LocalEngine(2))
+        assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 6 * MIB
     assert chosen[0].local is not None
     assert verify_gradients(into, dout, *qkv, *forward, mask=mask).passed
 
@@ -105,6 +124,12 @@ def test_the_number_of_tasks_under_a_budget_grows_with_the_length_and_not_with_i
     short, long = (backward_plan(1, n, memory=3 * 256 * n + 32 * MIB) for n in (1 << 18, 1 << 22))
     assert len(long) <= 16 * len(short)
     assert long.traffic.read < 1.1 * 3 * 256 * (1 << 22)
+
+
+def test_global_queries_read_all_keys_once_more() -> None:
+    n = 1 << 21
+    plan = backward_plan(1, n, mask=WINDOW | KeyLengths(n, 3), memory=3 * 256 * n + 32 * MIB)
+    assert sum(map(plan.held_bytes, plan.tasks())) < 2.1 * 3 * 256 * n
 
 
 def test_the_least_budget_is_named() -> None:

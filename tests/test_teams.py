@@ -167,6 +167,13 @@ def test_gradients_of_few_heads_have_tasks_for_all_threads(heads: tuple[int, int
     assert backward_plan(*heads, 32_768, threads=4).workers == 1
 
 
+@pytest.mark.parametrize(("kernel", "least"), [("numba", 16), ("blockwise", 4)])
+def test_a_budget_that_is_too_small_for_all_threads_keeps_many_busy(kernel: str, least: int) -> None:
+    pytest.importorskip("numba")
+    setting = backward_plan(1, 1, 32_768, threads=64, memory="150 MiB", kernel=kernel).setting
+    assert min(setting.threads, setting.in_flight * setting.call_parts) >= least
+
+
 @pytest.mark.parametrize(
     ("H", "G", "options"),
     [

@@ -1,25 +1,23 @@
 """What the backward pass needs of memory and time, however it is cut. No tasks are created."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 
 from cqs.backward.candidate import GradientCandidate
+from cqs.backward.units import Sharing
 from cqs.problem import DTYPES
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
-    BACKWARD_SHARES,
     BACKWARD_TABLES,
     MERGE_BLOCK,
     SPAN_BYTES,
-    backward_shares,
+    backward_careful_bytes,
     backward_table_bytes,
     shared_table_bytes,
 )
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import UNIT_BYTES, backward_bytes, mask_bytes
-from cqs.schedule.settings import block_steps, largest_block
 from cqs.schedule.stacks import BlockSizes
-from cqs.second_pass.budget import SLOWDOWNS
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
@@ -54,14 +52,15 @@ class BackwardCandidate(GradientCandidate):
         n_kv = call.batch * call.kv_heads
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
-        result = (keys + sizes.query_rows * call.n_heads * p.width) * a
         of_bias, beside = self._bias_numbers(call, sizes)
         # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
         is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
+        is_here = self._is_compiled and not self.setting.executor_workers  # so that it can be adopted
+        is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None
+        result = 0 if is_adopted else (keys + sizes.query_rows * call.n_heads * p.width) * a
         result += 0 if is_whole else of_bias * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
-        shares = self._of_kernel_calls(call, keys, rows * p.width) * a
-        task, whole = read + self._of_rows_and_heads(call, rows) + shares, self.gradient_bytes
+        task, whole = read + self._of_rows_and_heads(call, rows), self.gradient_bytes
         task += shared_table_bytes(p.mask, call, self.grain.block_bytes) if self._is_compiled else 0
         if self.has_rest:  # gradients of the output are copied to be scaled
             task, whole = task + rows * p.value_width * a, whole + BYTES_PER_ROW * prod(p.lse_shape)
@@ -74,29 +73,23 @@ class BackwardCandidate(GradientCandidate):
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
-        flops *= 2.5 * (1 if self._is_compiled else SLOWDOWNS[self.grain.block_bytes])
         of_a_query = 2 * self.problem.value_width  # the output and its gradient
-        return self._seconds_of_run(flops, self._moved_bytes, of_a_query) + self._table_seconds
+        return self._seconds_of_run(2.5 * flops, self._moved_bytes, of_a_query) + self._table_seconds
 
     @property
     def call_parts(self) -> int:
-        """Number of key heads of a task, or of their shares, that are computed independently; see `per_head`."""
-        if self.bias is not None:
+        """Number of threads that can compute the key heads of a task at the same time; see `per_head`."""
+        mask = self.problem.mask
+        if self.bias is not None or self._is_array_code or (self.heads_differ and not mask.is_shared):
             return self._head_parts
-        n_entries, kv_heads = largest_block(self.problem, self.grain)
-        n_calls, n_heads = (n_entries, kv_heads) if self._is_by_entry else (1, n_entries * kv_heads)
-        has_shares = self._is_compiled and not (self.heads_differ or self.setting.differentiates_scores)
-        p = self.problem
-        n_rows = p.n_heads // p.n_kv_heads * p.n_queries // (self.workers if self.local else 1)
-        n_shares = backward_shares(n_heads, n_rows, p.n_keys, p.width + p.value_width, p.mask) if has_shares else 1
-        return max(n_calls * n_heads * n_shares, 1)
+        call = CallShape.of(self.problem, self.grain, self.sizes)
+        return self._head_parts * Sharing.of(call if mask.is_shared else replace(call, batch=1), mask).threads
 
     @property
     def is_lean_alone(self) -> bool:
-        """Whether the sums of a single task become the gradients, and those of shares are fewer than its key heads."""
-        has_shares = self._is_compiled and self._kv_heads_of_a_call < BACKWARD_SHARES
-        are_many = (BACKWARD_SHARES - 1) * self.setting.threads >= prod(self.problem.batch) * self.problem.n_kv_heads
-        return self.setting.output == "new" and not (self.is_staged or (has_shares and are_many))
+        """Whether the sums of a single task become the gradients, and those of its threads are smaller."""
+        are_many = self._is_compiled and self.setting.threads >= prod(self.problem.batch) * self.problem.n_kv_heads
+        return self.setting.output == "new" and not (self.is_staged or are_many)
 
     @property
     def remedy(self) -> str:
@@ -108,39 +101,28 @@ class BackwardCandidate(GradientCandidate):
             remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
         return remedy
 
-    def _of_kernel_calls(self, call: CallShape, of_keys: int, of_queries: int) -> int:
-        """Bound the numbers in gradients that the kernel calls of a task hold, beside those of its keys and queries.
-
-        A call with fewer than four key heads has shares, whose sums are as large as three more heads at most. That may
-        be a call for one entry, for one head, or for the last block of heads.
-        """
-        p, setting, n_kv = self.problem, self.setting, call.batch * call.kv_heads
-        threads = max(setting.threads, setting.in_flight)
-        is_by_entry = call.batch > 1 and self._is_by_entry
-        of_call = self._kv_heads_of_a_call
-        is_uneven = self.grain.kv_heads is not None and any(n % step for n, step in block_steps(p, self.grain))
-        numbers = of_queries * min(threads, call.batch) // call.batch if is_by_entry else 0
-        if call.is_shared and (of_call < BACKWARD_SHARES or is_uneven):
-            numbers += (BACKWARD_SHARES - 1) * of_keys // n_kv * min(threads, n_kv // of_call)
-        return numbers
-
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""
-        numbers = n_rows * (call.width + 5 * call.value_width)  # joined rows, and the products that delta sums up
-        if self._is_compiled and self.workers == 1:  # nothing is joined, and NumPy multiplies some rows at a time
-            numbers = min(numbers, 2 * max(MERGE_BLOCK, call.n_heads * call.value_width))
+        products = n_rows * call.value_width  # that delta sums up; NumPy multiplies some rows at a time
+        numbers = min(products, max(MERGE_BLOCK, call.value_width)) if self._is_compiled else 4 * products
+        numbers += n_rows * (call.width + call.value_width) * call.is_bundled  # joined rows
+        if call.batch > 1 and self._is_by_entry:  # dq of the entries that are being computed
+            threads = max(self.setting.threads, self.setting.in_flight)
+            numbers += n_rows * call.width * min(threads, call.batch) // call.batch
         tables = _HEAD_BYTES * call.n_heads + _ENTRY_BYTES * call.batch * (1 + min(call.n_chunks, call.n_keys))
         return (numbers + 6 * n_rows) * call.itemsize + tables
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""
-        has_stacks = self.setting.differentiates_scores or not self._is_compiled
-        block = BlockSizes.of(call, self.grain.block_bytes, has_stacks)
+        block_bytes = self.grain.block_bytes if self._is_array_code else backward_careful_bytes(self.grain.block_bytes)
+        block = BlockSizes.of(call, block_bytes, has_stacks=self._is_array_code)
         width = call.width + call.value_width
         blocks = _BLOCKS + _CHANGES * self.setting.changes_scores + _SLOPES * self.setting.differentiates_scores
         array = (blocks * block.pairs + (4 * block.rows + 6 * block.columns) * width) * call.itemsize
-        array += 3 * max(call.n_queries, block.rows) * call.width * call.itemsize  # gradients of a stack's queries
-        mask = mask_bytes(call, block.height) + _MASK_BLOCKS * block.pairs * call.is_masked
+        copies = 3 if self._is_array_code or self.heads_differ or self.bias is not None else 1
+        array += copies * max(call.n_queries, block.rows) * call.width * call.itemsize  # dq of a stack, or of a head
+        height = max(block.height, min(BACKWARD_LANES, call.n_queries) * self._is_compiled)
+        mask = mask_bytes(call, height) + _MASK_BLOCKS * block.pairs * call.is_masked
         if not self._is_compiled:
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
@@ -148,26 +130,23 @@ class BackwardCandidate(GradientCandidate):
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property
-    def _kv_heads_of_a_call(self) -> int:
-        """Number of key heads, over all batch entries, that are sure to share a kernel call."""
-        if self.heads_differ or self.bias is not None:
-            return 1
-        n_entries, kv_heads = largest_block(self.problem, self.grain)
-        return kv_heads if self._is_by_entry else n_entries * kv_heads
-
-    @property
     def _table_seconds(self) -> float:
         """Time to find out which keys the rows see. It is spent in Python, at worst for each head."""
         p, block_bytes = self.problem, self.grain.block_bytes
         if not self._is_compiled or p.mask.hides_nothing:
             return 0.0
-        n_rows = max(block_bytes // BACKWARD_TABLES // SPAN_BYTES, BACKWARD_LANES)  # of a table
+        n_bytes = backward_table_bytes(p.mask, p.n_queries * p.n_keys, block_bytes)
+        n_rows = max(n_bytes // SPAN_BYTES, BACKWARD_LANES)  # of a table
         return p.n_batch_heads * (p.n_queries // n_rows) * _TABLE_SECONDS
 
     @property
     def _is_by_entry(self) -> bool:
         """Whether each batch entry may need a kernel call of its own."""
         return self.setting.changes_scores or not self.problem.mask.is_shared
+
+    @property
+    def _is_array_code(self) -> bool:
+        return self.setting.differentiates_scores or not self._is_compiled
 
     @property
     def _is_compiled(self) -> bool:

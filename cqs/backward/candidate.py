@@ -40,7 +40,10 @@ class GradientCandidate(PassCandidate):
     def _moved_bytes(self) -> int:
         """Bytes that all tasks read and return."""
         p, sizes = self.problem, self.sizes
-        return 3 * self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize * 4
+        numbers = self.workers * p.input_bytes(sizes.query_rows, sizes.key_tokens) // p.itemsize
+        if self.bias is not None and self.bias.is_relative:  # each task returns whole tables
+            numbers += self.workers * prod(self.bias.whole)
+        return 3 * numbers * 4
 
     def _sums_bytes(self, *, of_inputs: bool) -> int:
         """Return the bytes of the gradient of the bias, and of those of q, k and v if asked, with rounded copies."""

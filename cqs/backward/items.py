@@ -1,14 +1,11 @@
 """How work, and the sums for the gradient of a bias, are described to the compiled backward pass."""
 
-from collections.abc import Sequence
-from typing import NamedTuple
-
 import numpy as np
 
 from cqs.scores import Relative, Scores
 from cqs.types import Array, Integers
 
-__all__ = ["BIAS", "BLOCKS", "Part", "items_of", "place_of"]
+__all__ = ["BIAS", "BLOCKS", "items_of", "place_of"]
 
 BLOCKS, BIAS = slice(4, 6), 6  # columns of items, after those of their heads; see `items_of`
 
@@ -18,14 +15,6 @@ def items_of(heads: Integers, n_blocks: int) -> Integers:
     items = np.zeros((len(heads), 7), np.int64)
     items[:, :4], items[:, BLOCKS] = heads, (0, n_blocks)
     return items
-
-
-class Part(NamedTuple):
-    """Blocks of rows to compute, for some heads."""
-
-    heads: Integers  # `(n, 4)`: batch entry, key head, first query head, number of query heads
-    blocks: Sequence[range]
-    share: int  # index of the accumulators in `Call.targets`
 
 
 def place_of(sums: Array, scores: Scores | None) -> tuple[int, int, int]:

@@ -1,9 +1,7 @@
 """Gradients of NumPy arrays by compiled loops, if Numba is installed.
 
-A thread takes all queries that share a key head at a time, so no other thread adds to the gradients of these keys. If
-there are few key heads, their rows are also split into shares, and the sums of the shares are added in the end. Shares
-and the order of summation depend only on shapes and mask, so the gradients are bitwise identical for any number of
-threads. The work on one block is in `cqs.kernels.compiled.backward`.
+The order of summation depends only on shapes and mask, so the gradients are bitwise identical for any number of
+threads; see `cqs.backward.units`. The work on one block is in `cqs.kernels.compiled.backward`.
 """
 
 import itertools
@@ -17,9 +15,10 @@ from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.backward.heads import differentiate_heads, rows_of_head
-from cqs.backward.items import BLOCKS, Part, items_of, place_of
+from cqs.backward.items import BLOCKS, items_of, place_of
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.backward.shared_tables import SharedTables
+from cqs.backward.units import MOST_SUMMED, Part, Sharing, in_turns, whole_heads
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import grouped_rows, row_blocks
@@ -36,7 +35,7 @@ from cqs.schedule.block_sizes import (
     LONGEST_VECTOR,
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
-    backward_shares,
+    backward_careful_bytes,
     backward_table_bytes,
     shared_table_bytes,
 )
@@ -44,9 +43,8 @@ from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Booleans, Integers
 
-__all__ = ["MOST_SUMMED", "MOST_WORK", "UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
+__all__ = ["MOST_WORK", "UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
 
-MOST_SUMMED = 4096  # queries per partial sum: short sums, and short sums of those, are more accurate
 MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
 UNITS_A_THREAD = 4  # units of work that are enough for a thread
@@ -70,10 +68,11 @@ def differentiate_compiled(
 
     Array code computes what the loops do not support: changes of scores that `is_compiled` rejects, heads of width 0,
     scales that are 0, very small or very large, and rows whose gradients are not finite. Beyond the result, each thread
-    holds the gradients of the keys of one head and about 2 MiB. With fewer than four key heads, there are also the sums
-    of up to three more shares. Heads share up to `shared_table_bytes` of tables. For `n_together`, see `Call`.
+    holds the gradients of the keys of one head and about 2 MiB. Heads share up to `shared_table_bytes` of tables. For
+    `n_together`, see `Call`.
     """
     if not is_supported(rows, scale, region):
+        block_bytes = block_bytes if region.has_score_mod else backward_careful_bytes(block_bytes)
         return differentiate_heads(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
@@ -107,14 +106,10 @@ class Call:
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
-        most = self.shape.worth(threads + most_borrowed())
+        most = min(self.shape.worth(threads + most_borrowed()), len(self.heads) * self.sharing.threads)
         self.prepare()
         with compute_threads() as pool:
-            pool.share(self.shares(most), self.run, min(threads, most), most)
-        for share in self.targets[1:]:
-            for target, part in zip(self.gradients, share, strict=True):
-                for sums, added in zip(target, part, strict=True):
-                    sums += added
+            pool.share(self._units(most), self._run, min(threads, most), most)
         return self.dq
 
     def prepare(self) -> None:
@@ -154,17 +149,9 @@ class Call:
         return row_blocks(region, BACKWARD_LANES, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
-    def n_shares(self) -> int:
-        """Number of shares that the rows of a key head are split into."""
-        x, mask = self.shape, self.variation.region.mask
-        n = backward_shares(x.batch * x.kv_heads, x.shared * x.n_queries, x.n_keys, x.width + x.value_width, mask)
-        return min(n, len(self.blocks)) if x.is_shared else 1
-
-    @lazy_property
-    def targets(self) -> list[Sequence[KeyChunk]]:
-        """Accumulators of each share. The first share adds to the gradients of the caller."""
-        other_shares = range(self.n_shares - 1)
-        return [self.gradients, *([KeyChunk(*map(np.zeros_like, g)) for g in self.gradients] for _ in other_shares)]
+    def sharing(self) -> Sharing:
+        """How threads may share the call."""
+        return Sharing.of(self.shape, self.variation.region.mask)
 
     @lazy_property
     def heads(self) -> Integers:
@@ -172,31 +159,25 @@ class Call:
         is_alike = self.variation.are_alike and self.bias_sums is None
         return heads_together(self.shape, BACKWARD_LANES // max(map(len, self.blocks)) if is_alike else 1)
 
-    def shares(self, n_threads: int) -> list[list[Part]]:
-        """Units of work for the threads: lists of parts that are computed one after the other."""
+    def _units(self, n_threads: int) -> list[list[Part]]:
+        """Return units of work for so many threads: lists of parts that are computed one after the other."""
+        heads, n = self.heads, self.sharing.shares
+        height = MOST_SUMMED // int(heads[..., 3].max())
+        # shares take blocks alternately, so that parts which run at the same time are about equally heavy
+        rows = [blocks for share in range(n) for blocks in grouped_rows(self.blocks[share::n], height)]
+        rows.sort(key=lambda blocks: blocks[0].start)
         if not self.shape.is_shared:
-            heads = self.heads.reshape(-1, 4)
-            return [[Part(heads, blocks, 0) for blocks in self._summed(self.blocks, heads)]]
-        n = self._heads_together(n_threads)
-        return [
-            [Part(heads, blocks, share) for blocks in self._summed(self.blocks[share :: self.n_shares], heads)]
-            for share in range(self.n_shares)
-            for heads in (self.heads[first : first + n].reshape(-1, 4) for first in range(0, len(self.heads), n))
-        ]
-
-    def _heads_together(self, n_threads: int) -> int:
-        """Return the number of key heads in a unit of work. The result does not depend on it."""
-        return max(min(_LEAST_WORK // self.work_of_a_key_head, len(self.heads) // (UNITS_A_THREAD * n_threads)), 1)
+            return whole_heads(heads, rows, len(heads))
+        most_heads = len(heads) // (UNITS_A_THREAD * n_threads)
+        if self.sharing.threads > 1 and most_heads == 0 and len(heads) % n_threads:
+            return in_turns(heads, rows)
+        return whole_heads(heads, rows, max(min(_LEAST_WORK // self.work_of_a_key_head, most_heads), 1))
 
     @property
     def work_of_a_key_head(self) -> int:
         """Multiplications for all queries that share a key head; at least 1."""
         shape = self.shape
         return max(shape.shared * shape.n_queries * self._work_of_a_key // BACKWARD_LANES * shape.n_keys, 1)
-
-    def _summed(self, blocks: Sequence[range], heads: Integers) -> Iterator[list[range]]:
-        """Yield groups of blocks whose sums are accumulated together."""
-        return grouped_rows(blocks, MOST_SUMMED // int(heads[:, 3].max()))
 
     @lazy_property
     def tables(self) -> BlockTables:
@@ -224,9 +205,9 @@ class Call:
         return q, dout, places_of_keys(self.chunks, KINDS[dtype_name(self.rows.q)])
 
     @lazy_property
-    def places(self) -> list[Integers]:
-        """Addresses and strides of the accumulators of each share."""
-        return [places_of_keys(target, KINDS[self.dtype]) for target in self.targets]
+    def places(self) -> Integers:
+        """Addresses and strides of the gradients of keys and values."""
+        return places_of_keys(self.gradients, KINDS[self.dtype])
 
     @lazy_property
     def lse_and_delta(self) -> tuple[Array, Array]:
@@ -246,37 +227,45 @@ class Call:
         """How scores are changed."""
         return self.variation.changes(self.factors[1])
 
-    def run(self, share: list[Part], work: Workspace) -> None:
-        """Compute the parts of a share in the buffers of one thread."""
-        for part in share:
-            self._run_part(part, work)
+    def _run(self, unit: list[Part], work: Workspace) -> None:
+        """Compute the parts of a unit in the buffers of one thread."""
+        for part in unit:
+            try:
+                unfit = list(self._run_part(part, work))
+                for heads in unfit if part.turn is None else part.turn.due(unfit):
+                    self.differentiate_carefully(part, heads, work, self.bias_sums)
+            finally:
+                if part.turn is not None:
+                    part.turn.end()
 
-    def _run_part(self, part: Part, work: Workspace) -> None:
-        """Compute a part in steps that are each limited to the work between two checks whether to stop."""
+    def _run_part(self, part: Part, work: Workspace) -> Iterator[list[int]]:
+        """Compute a part in steps between checks whether to stop. Yield the heads that are left to array code."""
         most_keys = self.tables.most_keys
         for n in range(len(part.heads)):  # sums stay in the buffers between steps, so one head at a time
             tables = self.shared_tables.of(part.blocks)
             first = next(tables)
             is_all = first.ends and len(first.blocks) == len(part.blocks)
             if is_all and first.n_keys.sum() * len(part.heads) <= most_keys:  # a single step for all heads
-                self._run_steps(part, part.heads[n:], [first], work)
+                yield from self._run_steps(part, part.heads[n:], [first], work).tolist()
                 return
             tables = itertools.chain(iter([first]), () if is_all else tables)
             del first  # not to be held beside later tables
             steps = (step for table in tables for step in table.split(most_keys))
-            self._run_steps(part, part.heads[n : n + 1], steps, work)
+            yield from self._run_steps(part, part.heads[n : n + 1], steps, work).tolist()
 
-    def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> None:
-        """Compute some heads of a part, step by step."""
+    def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> Integers:
+        """Compute some heads of a part, step by step. Return those whose gradients are not finite."""
         is_fit, bias_sums = np.ones(len(heads), bool), self._bias_sums(work)
         for n, (step, is_last) in enumerate(_with_last(steps)):
-            items = items_of(heads, len(step.blocks))
-            self.loop(items, step, work, bias_sums, part.share, (n == 0, is_last), is_fit=is_fit)
+            adds = is_last and (part.turn is None or part.turn.has_come)
+            self.loop(items_of(heads, len(step.blocks)), step, work, bias_sums, (n == 0, adds), is_fit=is_fit)
+            if is_last and not adds and part.turn is not None:
+                part.turn.wait()
+                self.loop(items_of(heads, 0), step, work, bias_sums, (False, True), is_fit=is_fit)  # only adds
         if self.bias_sums is not None and bias_sums is not None:
             assert len(heads) == 1
             self._keep_bias_sums(part, bias_sums, bool(is_fit[0]))
-        for unfit in heads[~is_fit].tolist():
-            self.differentiate_carefully(part, unfit, work, self.bias_sums)
+        return heads[~is_fit]
 
     def loop(
         self,
@@ -284,7 +273,6 @@ class Call:
         table: Tables,
         work: Workspace,
         bias_sums: Array | None,
-        share: int = 0,
         when: tuple[bool, bool] = (True, True),
         is_buffer: bool = False,
         is_fit: Booleans | None = None,
@@ -307,7 +295,7 @@ class Call:
         *room, dk, dv, used = work.buffers("backward", sizes, self.dq.dtype)
         of_bias = (0, 0, 0) if bias_sums is None else place_of(bias_sums, self.variation.region.scores)
         loops.differentiate(
-            *self.arrays, self.places[share], np.array(self.starts), *self.lse_and_delta, *self.factors, items,
+            *self.arrays, self.places, np.array(self.starts), *self.lse_and_delta, *self.factors, items,
             table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
@@ -341,19 +329,19 @@ class Call:
         entry, kv_head, first, n_heads = heads
         batch = tuple(map(int, np.unravel_index(entry, self.dq.shape[:-3]))) if self.dq.ndim > 3 else ()
         chunks, target = (
-            [KeyChunk(*(x[(*batch, kv_head, ...)] for x in c)) for c in some]
-            for some in (self.chunks, self.targets[part.share])
+            [KeyChunk(*(x[(*batch, kv_head, ...)] for x in c)) for c in some] for some in (self.chunks, self.gradients)
         )
         for head in range(first, first + n_heads):
             with plain_arithmetic():
                 dq = differentiate(
                     rows_of_head(self.rows, (*batch, head)), chunks, target, scale=self.scale,
                     region=self.variation.at(entry, head), dtype=self.dq.dtype, blocks=part.blocks,
-                    block_bytes=self.block_bytes, space=work, bias_sums=bias_sums,
+                    block_bytes=backward_careful_bytes(self.block_bytes), space=work, bias_sums=bias_sums,
                 )  # fmt: skip
             for rows in part.blocks:
                 block = slice(rows.start, rows.stop)
                 self.dq[(*batch, head, block)] = dq[block]
+            del dq  # not to be held beside that of the next head
 
 
 def _with_last(steps: Iterable[Tables]) -> Iterator[tuple[Tables, bool]]:

@@ -14,16 +14,17 @@ import numpy as np
 
 from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
-from cqs.backward.items import BIAS, BLOCKS, Part, items_of
+from cqs.backward.items import BIAS, BLOCKS, items_of
 from cqs.backward.kernel import QueryRows
-from cqs.backward.numba import MOST_SUMMED, MOST_WORK, UNITS_A_THREAD, Call, is_supported
+from cqs.backward.numba import MOST_WORK, UNITS_A_THREAD, Call, is_supported
+from cqs.backward.units import ENOUGH_HEADS, MOST_SUMMED, Part
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba.heads import Index, Variation
 from cqs.kernels.numba.scores import offsets_of
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import Tables
-from cqs.schedule.block_sizes import BACKWARD_SHARES, MOST_HEAD_SUMS, MOST_ITEMS
+from cqs.schedule.block_sizes import MOST_HEAD_SUMS, MOST_ITEMS
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
@@ -47,14 +48,16 @@ def differentiate_short_heads(
 ) -> Array | None:
     """Compute what `cqs.backward.per_head.differentiate_per_head` computes, given the first head of each batch entry.
 
-    Returns None, and changes nothing, if there is no gain over one call for each entry or head, or if the compiled
-    loops do not support the call.
+    Long heads share a call, too, if they have the same tables. Returns None, and changes nothing, if there is no gain
+    over one call for each entry or head, or if the compiled loops do not support the call.
     """
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
     variation = Variation(region, entries, rows.q.shape[:-2])
-    heads = _ShortHeads(Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together))
-    return heads.computed(threads) if heads.are_short else None
+    call = Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together)
+    if (heads := _ShortHeads(call)).are_short:
+        return heads.computed(threads)
+    return None if variation.masks or bias_sums is not None else call.computed(threads)
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,7 +70,9 @@ class _ShortHeads:
     def are_short(self) -> bool:
         """Whether the heads are short, and a table serves enough of them for several threads."""
         call, shape = self.call, self.call.shape
-        if not 0 < shape.n_queries * shape.n_keys <= _MOST_SHORT_PAIRS or call.n_shares > 1:
+        if not 0 < shape.n_queries * shape.n_keys <= _MOST_SHORT_PAIRS:
+            return False
+        if len(call.heads) < ENOUGH_HEADS and call.sharing.threads > 1 and len(call.blocks) > 1:  # better in turns
             return False
         if call.bias_sums is not None and prod(call.bias_sums.shape[-2:]) > MOST_HEAD_SUMS:
             return False
@@ -77,7 +82,7 @@ class _ShortHeads:
         if not masks:
             return self._common_table is not None
         n_kv_heads = self._masks_together * len(call.heads) / len(masks)
-        return n_kv_heads >= min(BACKWARD_SHARES, len(call.heads))
+        return n_kv_heads >= min(ENOUGH_HEADS, len(call.heads))
 
     @lazy_property
     def _common_table(self) -> Tables | None:
@@ -150,6 +155,6 @@ class _ShortHeads:
         for item, head in zip(items[~is_fit], self._heads(items[~is_fit]), strict=True):
             if sums is not None:
                 sums.fill(0)
-            call.differentiate_carefully(Part(item[None, :4], call.blocks, 0), item[:4].tolist(), work, sums)
+            call.differentiate_carefully(Part(item[None, :4], call.blocks), item[:4].tolist(), work, sums)
             if totals is not None:
                 totals[tuple(head * (np.array(totals.shape[:-2]) > 1))] += sums

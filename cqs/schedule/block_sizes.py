@@ -11,7 +11,6 @@ from cqs.schedule.task import largest_cut
 
 __all__ = [
     "BACKWARD_LANES",
-    "BACKWARD_SHARES",
     "BACKWARD_TABLES",
     "COLUMNS_IN_ALL",
     "LEAST_MASKED_ROWS",
@@ -33,7 +32,7 @@ __all__ = [
     "TILE_WIDTH",
     "NumbaBlock",
     "UnitShape",
-    "backward_shares",
+    "backward_careful_bytes",
     "backward_table_bytes",
     "blockwise_block",
     "careful_bytes",
@@ -55,8 +54,6 @@ _ROWS_IN_ALL, COLUMNS_IN_ALL = 1024, 4096  # rows that are allowed, and most row
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
-BACKWARD_SHARES = 4  # shares that the backward pass divides its work into, if there are fewer key heads
-_SHARE_WORK = 1 << 26  # visible pairs times D + E, for which such a share takes several times as long as its Python
 BACKWARD_TABLES = 8  # tables that a thread of the compiled backward pass holds, and temporary arrays of their size
 MOST_HEAD_SUMS = 1 << 18  # numbers in the gradient of one head's bias, if heads share a call of the backward pass
 PAGE_KEYS = 64  # keys whose sums the compiled backward pass resets and adds together
@@ -70,6 +67,8 @@ MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table
 _MASK_COLUMNS, _FEW_PAIRS = 128, 4096  # columns that a mask is evaluated for at a time; or pairs, if that is more
 SCATTERED_PAIRS = 1 << 15  # pairs that are evaluated at a time if rows see different blocks of a block-sparse mask
 _IRREGULAR_TABLE = 128 << 10  # bytes; smaller tables of flags or of blocks take longer to make than to compute
+_REGULAR_TABLE = 64 << 10  # the same for spans
+_SMALL_BLOCK = 64 << 10  # bytes of scores; array code spends most of the time for smaller ones in Python
 SPAN_BYTES = 64  # temporary bytes for each row and run of keys while a table is made: eight numbers
 _SPAN_ROW_BYTES = 32  # in tables, for a row that sees a single span of keys
 MERGE_BLOCK = 1 << 18  # elements that a CPU merges at a time; they fit in a core's cache
@@ -141,24 +140,17 @@ def numba_table_bytes(call: CallShape, block_bytes: int) -> int:
     return min(block_bytes, BLOCK_BYTES) // (2 if has_many_edges or _is_evaluated_for_all(call) else 8)
 
 
-def backward_shares(n_kv_heads: int, n_rows: int, n_keys: int, width: int, mask: Mask) -> int:
-    """Return into how many shares the compiled backward pass splits the `n_rows` rows of each key head of a call.
-
-    Each has sums for all keys, of the `width` D + E. Under a narrow window, a short call has too little work for that.
-    """
-    most = BACKWARD_SHARES
-    while most > 1 and mask.most_seen < n_keys:
-        if n_kv_heads * n_rows * (mask.most_seen + PANEL) * width >= most * _SHARE_WORK:
-            break
-        most //= 2
-    return -(-most // max(n_kv_heads, 1))
+def backward_careful_bytes(block_bytes: int) -> int:
+    """Return the block size in bytes for the rare cases that the compiled backward pass leaves to array code."""
+    return max(careful_bytes(block_bytes), min(block_bytes, _SMALL_BLOCK))
 
 
 def backward_table_bytes(mask: Mask, n_pairs: int, block_bytes: int) -> int:
     """Return the most bytes of a table of the compiled backward pass, for a call with so many pairs in each head."""
     # if the mask of a head is irregular, so is that of the problem
     is_irregular = mask.query_step > 0 or not mask.has_edges or mask.most_spans > FEW_SPANS
-    return max(block_bytes // BACKWARD_TABLES, min(n_pairs // 8, _IRREGULAR_TABLE) if is_irregular else 0)
+    least = min(n_pairs // 8, _IRREGULAR_TABLE) if is_irregular else min(n_pairs // 16, _REGULAR_TABLE)
+    return max(block_bytes // BACKWARD_TABLES, 0 if mask.hides_nothing else least)
 
 
 def shared_table_bytes(mask: Mask, call: CallShape, block_bytes: int) -> int:

@@ -1,88 +1,222 @@
-"""Cutting only the queries under a local mask, such as a window or packed documents.
+"""Cutting by what a mask leaves: groups of queries, each with only the keys that it reaches.
 
 A quorum set prepares for any two groups to meet, so each task may hold 1 / sqrt(W) of the keys. Under a local mask,
-consecutive queries see few keys. A task that has 1 / W of the queries then needs little more than 1 / W of the keys.
+such as a window or packed documents, consecutive queries see few keys, and their task needs no others. A group that
+reaches many keys, as one with a global token does, becomes several tasks. For tasks of a given size, their number then
+grows with the keys that all groups reach, and not with the square of the length.
 """
 
-from dataclasses import dataclass, field
-from itertools import chain
-from typing import Self
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from math import inf
+from typing import Any, Self
 
 import numpy as np
 
 from cqs.caching import lazy_property
+from cqs.errors import OptionError
 from cqs.masks.algebra import outline_of
+from cqs.masks.runs import MOST_GAP, merged
 from cqs.problem import AttentionProblem
-from cqs.schedule.bundling import trimmed
-from cqs.schedule.layout import GridLayout
-from cqs.schedule.task import Strip
-from cqs.types import Floats
+from cqs.schedule.layout import Layout
+from cqs.schedule.plan import Plan
+from cqs.schedule.settings import Grain, Setting
+from cqs.schedule.sizes import TaskSizes, sizes_of_a_strip
+from cqs.schedule.task import Group, Strip, group
+from cqs.schedule.traffic import TaskReads
+from cqs.types import Floats, Integers
 
-__all__ = ["LocalCut", "local_choices"]
+__all__ = ["LocalCut", "LocalPlan", "Reach", "local_choices"]
 
-_LEAST_WORKERS, _MOST_WORKERS = 8, 1 << 14  # the mask is asked about each
-_LEAST_ROWS = 256  # of a task
+_LEAST_GROUPS, _MOST_GROUPS = 8, 1 << 14  # the mask is asked about each
+_LEAST_ROWS = 256  # of a group
+_MOST_RUNS = 256  # of the keys of a group; each is read and added on its own
+_MOST_READS = 3  # of a key on average, for a mask to count as local: twice by neighbours, and once by global queries
 
 
-@dataclass(frozen=True)
-class LocalCut:
-    """W groups of queries, with the most keys that one of them reads, and the most runs that these come in."""
+@dataclass(frozen=True, eq=False)
+class Reach:
+    """For each of some equal groups of queries, the number of keys that it reads, and of runs that these come in."""
 
-    problem: AttentionProblem = field(repr=False)
-    workers: int
-    n_keys: int
-    n_runs: int
+    problem: AttentionProblem
+    n_keys: Integers
+    n_runs: Integers
 
     @classmethod
-    def of(cls, problem: AttentionProblem, workers: int, most_keys: int) -> Self | None:
-        """Ask the mask about each group. Return None as soon as one reads more than `most_keys` keys."""
-        n_keys = n_runs = 1
-        for i in chain([workers - 1], range(workers - 1)):  # usually, the last or the first sees most
-            strip = _strip(problem, workers, i)
-            runs = list(map(len, trimmed(strip.keys[0], strip.query.tokens, problem.mask)))
-            n_keys, n_runs = max(n_keys, sum(runs)), max(n_runs, len(runs))
-            if n_keys > most_keys:
+    def of(cls, problem: AttentionProblem, n_groups: int, most_keys: float = inf) -> Self | None:
+        """Ask the mask about each group. Return None as soon as they read more than `most_keys` keys together."""
+        n_keys, n_runs = np.zeros((2, n_groups), np.int64)
+        for g in reversed(range(n_groups)):  # usually, the last see most
+            runs = _runs(problem, _queries(problem, g, n_groups))
+            n_keys[g], n_runs[g] = sum(map(len, runs)), len(runs)
+            if (most_keys := most_keys - n_keys[g]) < 0:
                 return None
-        return cls(problem, workers, n_keys, n_runs)
+        return cls(problem, n_keys, n_runs)
+
+    @lazy_property
+    def loads(self) -> Floats:
+        """The visible pairs of each group, as far as they are known without evaluating the mask pair by pair."""
+        p, mask, n = self.problem, outline_of(self.problem.mask), len(self.n_keys)
+        return np.fromiter((mask.count(_queries(p, g, n), range(p.n_keys)) for g in range(n)), np.float32, n)
+
+
+@dataclass(frozen=True, eq=False)
+class LocalCut:
+    """A `Layout` that divides the keys of each group of queries evenly among tasks of at most `most_keys` keys."""
+
+    reach: Reach
+    most_keys: int
 
     @classmethod
     def finest(cls, problem: AttentionProblem, least_rows: int) -> Self | None:
-        """Return the cut with the smallest groups that read at most twice their share of the keys, if there is one.
+        """Return the cut with the smallest groups that read each key at most three times on average, if there is one.
 
-        >>> import cqs
+        >>> from cqs.masks import Causal, KeyLengths, SlidingWindow
         >>> x = np.empty((1, 1_000_000, 1))
-        >>> for mask in cqs.masks.SlidingWindow(256), cqs.masks.SlidingWindow(30_000), cqs.masks.Causal():
-        ...     print(LocalCut.finest(AttentionProblem.of(x, x, x, mask=mask), least_rows=4096))
-        LocalCut(workers=128, n_keys=8069, n_runs=1)
-        LocalCut(workers=32, n_keys=61250, n_runs=1)
+        >>> for mask in SlidingWindow(256), SlidingWindow(256) | KeyLengths(1_000_000, 16), Causal():
+        ...     cut = LocalCut.finest(AttentionProblem.of(x, x, x, mask=mask), least_rows=4096)
+        ...     print(cut and (cut.n_groups, cut.n_tasks, cut.sizes.key_tokens))
+        (128, 128, 8069)
+        (128, 191, 15625)
         None
         """
-        cuts = (cls.of(problem, W, 2 * problem.n_keys // W) for W in reversed(local_choices(problem, least_rows)))
-        return next(filter(None, cuts), None)
+        for n_groups in reversed(local_choices(problem, least_rows)):
+            if reach := Reach.of(problem, n_groups, _MOST_READS * problem.n_keys):
+                return cls(reach, max(2 * problem.n_keys // n_groups, least_rows))
+        return None
+
+    @property
+    def n_groups(self) -> int:
+        """Number of groups of queries."""
+        return len(self.reach.n_keys)
+
+    @lazy_property
+    def n_tasks(self) -> int:
+        """Number of tasks, W."""
+        return int(self._counts.sum())
+
+    def strips(self, i: int) -> Iterator[Strip]:
+        """Return the single strip of task i."""
+        g, n, count = self._place(i)
+        rows = _queries(self.reach.problem, g, self.n_groups)
+        share = group(n, count, int(self.reach.n_keys[g])).tokens
+        keys = (Group(n, x.start, x.stop) for x in _taken(_runs(self.reach.problem, rows), share))
+        yield Strip(Group(g, rows.start, rows.stop), tuple(keys))
+
+    def completed_rows(self, i: int) -> range:
+        """Return the queries of a group for its last task, and none for others."""
+        g, n, count = self._place(i)
+        return _queries(self.reach.problem, g, self.n_groups) if n == count - 1 else range(0)
+
+    @lazy_property
+    def sizes(self) -> TaskSizes:
+        """Upper bounds of the sizes of the tasks."""
+        n_keys, n_runs = (int(x.max(initial=1)) for x in (-(-self.reach.n_keys // self._counts), self.reach.n_runs))
+        return sizes_of_a_strip(-(-self.reach.problem.n_queries // self.n_groups), n_keys, n_runs)
+
+    @lazy_property
+    def reads(self) -> TaskReads:
+        """Upper bounds of what the tasks read."""
+        n_calls = self.n_tasks - int((self.reach.n_keys == 0).sum())
+        n_runs = int(self.reach.n_runs.sum()) + self.n_tasks - self.n_groups
+        return TaskReads(
+            n_calls * self.sizes.query_rows, int(self.reach.n_keys.sum()), 0, n_calls, n_calls + 2 * n_runs
+        )
 
     def slowdown(self, in_flight: int) -> float:
         """Estimate the time of the tasks relative to equally heavy ones, if so many run at a time.
 
         Results are added in order, and two for each running task may be held. Only so many neighbours even out.
         """
-        if in_flight == 1 or not self._loads.any():
+        if in_flight == 1 or not self.reach.loads.any():
             return 1.0
-        turns = np.resize(self._loads, (-(-self.workers // (2 * in_flight)), 2 * in_flight))
-        return float(np.maximum(in_flight * turns.max(axis=1), turns.sum(axis=1)).sum() / turns.sum())
+        counts = self._counts
+        turns = (np.cumsum(counts) - 1) // (2 * in_flight)  # in which each group ends
+        heaviest = np.maximum.reduceat(self.reach.loads / counts, firsts := np.flatnonzero(np.diff(turns, prepend=-1)))
+        loads = np.add.reduceat(self.reach.loads, firsts)
+        return float(np.maximum(in_flight * heaviest, loads).sum() / loads.sum())
+
+    def plan(self, grain: Grain, setting: Setting) -> "LocalPlan":
+        """Return a plan with these tasks."""
+        grain = replace(grain, row_groups=self.n_groups)
+        return LocalPlan(self.reach.problem, "tiles", self.n_tasks, None, grain, setting, local=self)
+
+    @property
+    def _counts(self) -> Integers:
+        """Number of tasks of each group. It is not kept, since a planner compares many cuts within the budget."""
+        return np.maximum(-(-self.reach.n_keys // self.most_keys), 1)
 
     @lazy_property
-    def _loads(self) -> Floats:
-        """The visible pairs of each group, as far as they are known without evaluating the mask pair by pair."""
-        mask = outline_of(self.problem.mask)
-        strips = (_strip(self.problem, self.workers, i) for i in range(self.workers))
-        return np.fromiter((mask.count(x.query.tokens, x.keys[0].tokens) for x in strips), np.float32, self.workers)
+    def _firsts(self) -> Integers:
+        return np.concatenate([[0], np.cumsum(self._counts)])
+
+    def _place(self, i: int) -> tuple[int, int, int]:
+        """Return the group of task i, which of the group's tasks it is, and how many these are."""
+        g = int(self._firsts.searchsorted(i, "right")) - 1
+        first, end = self._firsts[g : g + 2].tolist()
+        return g, i - first, end - first
+
+
+@dataclass(frozen=True)
+class LocalPlan(Plan):
+    """A plan whose tasks are those of a `LocalCut`. Only gradients, maps and tangents have such plans."""
+
+    local: LocalCut = field(kw_only=True, repr=False, compare=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial(type(self), local=self.local), super().__reduce__()[1]
+
+    def to_json(self) -> str:
+        """Raise an `OptionError`: the format has no place for the cut."""
+        raise OptionError.of("plan", "not depend on what its queries reach", self._cut(), "pickle it")
+
+    @lazy_property
+    def _layout(self) -> Layout:
+        return self.local
+
+    @lazy_property
+    def _sizes(self) -> TaskSizes:
+        return self.local.sizes
+
+    @lazy_property
+    def _reads(self) -> TaskReads:
+        return self.local.reads
+
+    @property
+    def _is_trimmed(self) -> bool:
+        return False
+
+    def _cut(self) -> str:
+        return "groups of queries with the keys that they reach"
 
 
 def local_choices(problem: AttentionProblem, least_rows: int = _LEAST_ROWS) -> list[int]:
     """Return the numbers of groups of queries that are worth trying, in increasing order."""
-    most = min(problem.n_queries // least_rows, _MOST_WORKERS)
-    return [_LEAST_WORKERS << n for n in range((most // _LEAST_WORKERS).bit_length())]
+    most = min(problem.n_queries // least_rows, _MOST_GROUPS)
+    return [_LEAST_GROUPS << n for n in range((most // _LEAST_GROUPS).bit_length())]
 
 
-def _strip(problem: AttentionProblem, workers: int, i: int) -> Strip:
-    return next(GridLayout(problem.n_queries, problem.n_keys, workers, row_groups=workers).strips(i))
+def _queries(problem: AttentionProblem, g: int, n_groups: int) -> range:
+    return group(g, n_groups, problem.n_queries).tokens
+
+
+def _runs(problem: AttentionProblem, rows: range) -> Sequence[range]:
+    """Return the keys that some queries read. Small gaps between those that they reach are closed."""
+    runs = problem.mask.may_reach(rows, range(problem.n_keys))
+    gaps = sorted((b.start - a.stop for a, b in pairwise(runs)), reverse=True)
+    return merged(list(runs), max([MOST_GAP, *gaps[_MOST_RUNS - 1 : _MOST_RUNS]]))
+
+
+def _taken(runs: Sequence[range], places: range) -> Iterator[range]:
+    """Yield the keys at some places, if the runs are laid end to end.
+
+    >>> list(_taken([range(0, 4), range(10, 20), range(30, 40)], range(3, 6)))
+    [range(3, 4), range(10, 12)]
+    """
+    n_before = 0
+    for run in runs:
+        if part := run[max(places.start - n_before, 0) : max(places.stop - n_before, 0)]:
+            yield part
+        n_before += len(run)

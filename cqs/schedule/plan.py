@@ -232,11 +232,16 @@ class Plan(Projection):
     def _layout(self) -> Layout:
         return layout_of(self.problem, self.strategy, self.workers, self.base, self.grain.row_groups)
 
+    @property
+    def _is_trimmed(self) -> bool:
+        """Whether keys that no query of a tile sees are left out of the layout's tiles."""
+        return self.base is None
+
     @lazy_property
     def _task(self) -> Callable[[int], Task]:
         """Function that creates the tasks, and caches the most recent ones."""
         problem, grain, W, layout = self.problem, self.grain, self.workers, self._layout
-        is_trimmed, most_rows = self.base is None, bundled_rows(problem, grain, self.setting)
+        is_trimmed, most_rows = self._is_trimmed, bundled_rows(problem, grain, self.setting)
 
         @lru_cache(maxsize=cached_tasks(W, self.setting))
         def bundles(worker: int) -> tuple[Bundle, ...]:  # the same for every block of heads

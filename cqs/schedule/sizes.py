@@ -10,7 +10,7 @@ from cqs.schedule.layout import BalancedLayout, GridLayout
 from cqs.schedule.settings import Grain, Setting
 from cqs.schedule.task import Task, largest_cut
 
-__all__ = ["TaskSizes", "bounded_sizes", "counted_sizes"]
+__all__ = ["TaskSizes", "bounded_sizes", "counted_sizes", "sizes_of_a_strip"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +90,11 @@ def _largest_cut_of_even(n: int, most: int | None) -> int:
 
 def _object_bytes(n_tiles: int, n_groups: int) -> int:
     return 4000 + 80 * n_tiles + 400 * n_groups
+
+
+def sizes_of_a_strip(n_rows: int, n_keys: int, n_runs: int) -> TaskSizes:
+    """Return the sizes of a task that is one kernel call, whose keys come in some runs."""
+    return TaskSizes(n_rows, n_rows, n_rows, n_keys, n_keys, n_keys, n_runs, _object_bytes(n_runs, n_runs + 1), False)
 
 
 def bounded_sizes(

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from cqs.call import check_memory
 from cqs.errors import BudgetError
+from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Scheduler, Setting
@@ -24,29 +25,33 @@ from cqs.schedule.budget import (
 )
 from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
-from cqs.schedule.cut import Cut
-from cqs.schedule.local import LocalCut, local_choices
+from cqs.schedule.local import LocalCut, Reach, local_choices
 from cqs.schedule.memory import objects_bytes
 from cqs.schedule.plan_cache import cached_plan
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
-from cqs.schedule.teams import stages
+from cqs.schedule.teams import stages, tasks_in_flight
 from cqs.schedule.traffic import estimated_reads
 from cqs.sources import Input, InputSource, cached_bytes
 from cqs.sources.source import chunk_of
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
-__all__ = ["SLOWDOWNS", "PassCandidate", "budget_beside", "fastest_within", "plan_without_budget"]
+__all__ = ["PassCandidate", "budget_beside", "fastest_within", "plan_without_budget"]
 
-SLOWDOWNS = {2 << 20: 1.0, 512 << 10: 1.05, 64 << 10: 1.4}  # bytes of a block of scores -> run time of array code
+# bytes of a block of scores -> run time of array code, and the share of it in which other threads cannot run Python
+_BLOCKS = {2 << 20: (1.0, 0.0), 512 << 10: (1.05, 0.1), 64 << 10: (1.7, 0.8)}
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
 # Limits for groups of queries under a local mask, if there is no budget
 _LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
 _LEAST_CHUNKS = 4  # of a file in a group, since those at its ends are read twice
 _LEAST_TURNS = 4  # groups for each task that runs at a time; fewer would save no memory
 _MOST_SLOWDOWN = 1.15  # by uneven work
+_ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
+_TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
-_FLOPS, _BYTES, _TASK_SECONDS = 5e10, 2e9, 1e-3  # typical FLOP/s of a thread; bytes/s and s/task, one at a time
+_FLOPS, _BYTES = 5e10, 2e9  # typical FLOP/s of a thread, and bytes/s
+_TASK_SECONDS, _CALL_SECONDS, _TILE_SECONDS = 2e-4, 6e-4, 2e-5  # of Python, on one thread at a time
+_TEAM_SECONDS = 1e-3  # in which the threads that share a kernel call wait for each other
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +71,7 @@ class PassCandidate(ABC):
     is_staged : bool
         Whether inputs are read into memory.
     local : LocalCut, optional
-        What the mask leaves of the keys of a task, if only the queries are cut.
+        The tasks, if they are cut by what the mask leaves.
     """
 
     problem: AttentionProblem
@@ -104,6 +109,8 @@ class PassCandidate(ABC):
         """Return the plan."""
         base = CyclicQuorumSet(self.workers).base if self.strategy == "cqs" else None
         setting = replace(self.setting, call_parts=self.call_parts)
+        if self.local is not None:
+            return self.local.plan(self.grain, setting)
         return Plan(self.problem, self.strategy, self.workers, base, self.grain, setting)
 
     @property
@@ -115,17 +122,15 @@ class PassCandidate(ABC):
     def n_groups(self) -> int:
         """Most runs of consecutive queries, or keys, that a task has."""
         if self.local is not None:
-            return self.local.n_runs
+            return self.local.sizes.key_groups
         return cover_size(self.workers) if self.strategy == "cqs" else 1
 
     @property
     def sizes(self) -> TaskSizes:
         """Upper bounds of the sizes of the tasks."""
-        sizes = bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
-        if self.local is None:
-            return sizes
-        n_keys = self.local.n_keys
-        return replace(sizes, call_keys=n_keys, key_tokens=n_keys, ahead_keys=n_keys, key_groups=self.local.n_runs)
+        if self.local is not None:
+            return self.local.sizes
+        return bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
 
     def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
         """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
@@ -144,14 +149,46 @@ class PassCandidate(ABC):
         in_turn = stages(self.n_tasks, setting.threads, setting.in_flight, parts)
         return sum(n // at_once * -(-parts // (setting.threads // at_once)) for n, at_once in in_turn) / parts
 
+    @property
+    def _is_array_code(self) -> bool:
+        return True
+
+    @property
+    def _at_once(self) -> int:
+        return max(min(self.setting.in_flight, self.n_tasks), 1)
+
+    @property
+    def _imbalance(self) -> float:
+        """Estimated time of the tasks relative to equally heavy ones."""
+        if self.local is not None:
+            return self.local.slowdown(self._at_once)
+        if self.strategy == "cqs" or self.workers == 1 or outline_of(self.problem.mask).hides_nothing:
+            return 1.0
+        return 1 + (self._at_once - 1) / max(self.n_tasks, 1)  # the last rectangles may have twice the mean work
+
+    @property
+    def _python_seconds(self) -> float:
+        """Time of a task beside its arithmetic. That of a quorum has a kernel call for each group, and W tiles."""
+        is_in_team = self.setting.threads > self._at_once and self.call_parts > 1
+        of_a_call = _CALL_SECONDS + is_in_team * _TEAM_SECONDS / self._at_once  # teams wait at the same time
+        n_calls, n_tiles = (self.n_groups, self.workers) if self.strategy == "cqs" else (1, self.n_groups)
+        return _TASK_SECONDS + n_calls * of_a_call + n_tiles * _TILE_SECONDS
+
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
         """Return the time for some operations and bytes. A query on disk may come with `more_width` other numbers."""
         p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
-        flops *= self.local.slowdown(setting.in_flight) if self.local else 1
-        seconds = flops / n_tasks / _FLOPS * self._task_times + n_tasks * _TASK_SECONDS + moved / _BYTES
+        task_times = self._task_times * self._imbalance
+        if self._is_array_code:
+            slowdown, serial = _BLOCKS[grain.block_bytes]
+            task_times = slowdown * max(task_times, 0 if setting.executor_workers else serial * n_tasks)
+        seconds = flops / n_tasks / _FLOPS * task_times + n_tasks * self._python_seconds + moved / _BYTES
         if not setting.chunks:
             return seconds
-        reads = estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
+        reads = (
+            self.local.reads
+            if self.local
+            else estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
+        )
         n_bytes = read_of_chunks(p, grain, reads, setting, more_width)
         return seconds + decoding_seconds(n_bytes, reads.slices * n_head_blocks(p, grain), Rates.typical(setting))
 
@@ -241,7 +278,9 @@ def _local_plan(
     local = LocalCut.finest(problem, least_rows=max(_LEAST_ROWS, for_a_call, *for_chunks))
     if local is None:
         return None
-    plan = scheduler.plan_cut(problem, Cut("tiles", local.workers, None, Grain(row_groups=local.workers)))
+    if setting.in_flight == setting.threads:
+        setting = replace(setting, in_flight=tasks_in_flight(problem, local.n_tasks, local.sizes, Grain(), setting))
+    plan = local.plan(Grain(), setting)
     if len(plan) < _LEAST_TURNS * plan.setting.in_flight:
         return None
     if local.slowdown(plan.setting.in_flight) <= _MOST_SLOWDOWN:
@@ -267,22 +306,27 @@ def _families(
     make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> Iterator[Iterator[C]]:
     """Yield families of candidates that differ only in their numbers of workers, which increase."""
-    cut_into = cache(partial(LocalCut.of, problem, most_keys=problem.n_keys // 2))
+    reach_of = cache(partial(Reach.of, problem))
+
+    @cache
+    def cut_into(n_groups: int, aspect: float) -> LocalCut:
+        reach = reach_of(n_groups)
+        assert reach is not None
+        return LocalCut(reach, int(aspect * problem.n_queries / n_groups))
 
     def for_any_mask(strategy: str, grain: Grain, setting: Setting) -> Iterator[C]:
         for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
             yield make(strategy, W, grain, setting)
 
-    def for_a_local_mask(grain: Grain, setting: Setting) -> Iterator[C]:
-        for W in local_choices(problem):
-            if local := cut_into(W):
-                yield make("tiles", W, replace(grain, row_groups=W), setting, local=local)
+    def by_reach(aspect: float, grain: Grain, setting: Setting) -> Iterator[C]:
+        for local in (cut_into(n_groups, aspect) for n_groups in local_choices(problem)):
+            yield make("tiles", local.n_tasks, grain, setting, local=local)
 
     for strategy, setting, heads, block_bytes in _ways(problem, scheduler, inputs):
         grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
         yield for_any_mask(strategy, grain, setting)
-        if strategy == "tiles" and scheduler.workers is None:
-            yield for_a_local_mask(grain, setting)
+        if strategy == "tiles" and scheduler.workers is None and not outline_of(problem.mask).hides_nothing:
+            yield from (by_reach(aspect, grain, setting) for aspect in _ASPECTS)
 
 
 def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:
@@ -309,4 +353,6 @@ def _ways(
     in_teams = [replace(setting, in_flight=setting.threads >> i) for i in range(setting.threads.bit_length() - 1)]
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
-        yield from product([strategy], [*in_teams, *fewer], head_choices(problem, setting), SLOWDOWNS)
+        # if not all threads fit, those that do may still be too many for one task
+        apart = [replace(x, in_flight=x.threads // n) for x in fewer[1:] for n in _TEAMS if x.threads > n]
+        yield from product([strategy], [*in_teams, *fewer, *apart], head_choices(problem, setting), _BLOCKS)

@@ -8,7 +8,6 @@ from cqs.problem import DTYPES
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import mask_bytes
 from cqs.schedule.stacks import BlockSizes
-from cqs.second_pass.budget import SLOWDOWNS
 from cqs.tangents.passes import OF_OUTPUT, Pass
 from cqs.units import format_bytes
 
@@ -51,8 +50,7 @@ class TangentCandidate(GradientCandidate):
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
-        flops *= self.kind.n_products / 2 * SLOWDOWNS[self.grain.block_bytes]
-        return self._seconds_of_run(flops, self._moved_bytes)
+        return self._seconds_of_run(self.kind.n_products / 2 * flops, self._moved_bytes)
 
     @property
     def call_parts(self) -> int:
