@@ -24,7 +24,7 @@ from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.errors import BudgetError
 from cqs.masks import Causal, Documents, KeyLengths, Mask, PrefixLM, Sinks, SlidingWindow
 from cqs.scores import ALiBi
-from cqs.second_pass.budget import PassCandidate
+from cqs.second_pass.candidate import PassCandidate
 
 MIB = 1 << 20
 EXECUTOR = ThreadPoolExecutor(8)

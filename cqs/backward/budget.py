@@ -74,7 +74,12 @@ class BackwardCandidate(GradientCandidate):
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
         of_a_query = 2 * self.problem.value_width  # the output and its gradient
-        return self._seconds_of_run(2.5 * flops, self._moved_bytes, of_a_query) + self._table_seconds
+        return self._seconds_of_run(flops, self._moved_bytes, of_a_query) + self._table_seconds
+
+    @property
+    def effort(self) -> float:
+        """Five matrix products, where attention has two."""
+        return 2.5
 
     @property
     def call_parts(self) -> int:

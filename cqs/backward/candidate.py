@@ -11,7 +11,8 @@ from cqs.schedule import Plan, Scheduler
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import largest_block
 from cqs.schedule.sizes import TaskSizes
-from cqs.second_pass.budget import PassCandidate, fastest_within, plan_without_budget
+from cqs.second_pass.budget import fastest_within, plan_without_budget
+from cqs.second_pass.candidate import PassCandidate
 from cqs.sources import Input
 
 __all__ = ["GradientCandidate", "plan_gradients"]

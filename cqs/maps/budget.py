@@ -11,7 +11,7 @@ from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import mask_bytes
 from cqs.schedule.settings import largest_block
-from cqs.second_pass.budget import PassCandidate
+from cqs.second_pass.candidate import PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
@@ -93,7 +93,12 @@ class MapCandidate(PassCandidate):
         p, sizes = self.problem, self.sizes
         read = self.is_staged * (sizes.query_rows + sizes.key_tokens) * p.width * p.itemsize
         moved = self.workers * p.n_batch_heads * (read + 3 * self._most_sums(sizes.query_rows, sizes.key_tokens) * 8)
-        return self._seconds_of_run(2 * flops, moved)
+        return self._seconds_of_run(flops, moved)
+
+    @property
+    def effort(self) -> float:
+        """Array code for one matrix product and the sums of bins, relative to attention."""
+        return 2.0
 
     @property
     def call_parts(self) -> int:

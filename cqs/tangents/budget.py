@@ -50,7 +50,12 @@ class TangentCandidate(GradientCandidate):
 
     def seconds(self, flops: float) -> float:
         """Predict the run time on a typical machine, given the operations of attention. Only for comparisons."""
-        return self._seconds_of_run(self.kind.n_products / 2 * flops, self._moved_bytes)
+        return self._seconds_of_run(flops, self._moved_bytes)
+
+    @property
+    def effort(self) -> float:
+        """The matrix products of the pass, relative to the two of attention."""
+        return self.kind.n_products / 2
 
     @property
     def call_parts(self) -> int:
