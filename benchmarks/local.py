@@ -1,6 +1,6 @@
 """A million tokens under local masks: time and memory of the backward pass, by groups of queries and by quorums.
 
-    python benchmarks/local.py    # a table, and benchmarks/results/local-<CPU>-<BLAS kernel>.json; needs 6 GiB
+    python benchmarks/local.py    # a table, and benchmarks/results/local-<CPU>-<BLAS kernel>.json; needs 5 GiB
 
 Medians of interleaved calls, for one head of width 64. Gradients go to given arrays. The peak of all other memory is
 traced in a call of its own.
@@ -14,7 +14,7 @@ import numpy as np
 from cpu import interleaved, save, started
 
 import cqs
-from cqs.masks import Documents, Sinks, SlidingWindow
+from cqs.masks import Documents, KeyLengths, Sinks, SlidingWindow
 
 N = 1 << 20
 WAYS = {
@@ -34,6 +34,7 @@ def main() -> None:
     masks = {
         "window of 256": SlidingWindow(256),
         "the same, 4 sinks": SlidingWindow(256) | Sinks(4),
+        "16 global tokens": SlidingWindow(256) | Sinks(16) | KeyLengths(N, 16),
         "causal documents": Documents.from_segments(np.cumsum(rng.random(N) < 1 / 300), is_causal=True),
     }
     for name, mask in masks.items():

@@ -93,6 +93,13 @@ def test_one_head_needs_its_gradients_and_the_sums_of_each_thread(threads: int) 
         assert get_traced_memory()[1] < (1.5 + threads) * 2 * k.nbytes
 
 
+def test_few_queries_of_many_heads_get_no_more_sums_than_key_heads(monkeypatch: pytest.MonkeyPatch) -> None:
+    q, k = np.ones((16, 256, 16), np.float32), np.ones((4, 8192, 16), np.float32)
+    parts = delay_first_turn(monkeypatch)
+    gradients([q, q, k, k, q, 20 * q[..., 0]], 16)
+    assert not parts
+
+
 @pytest.mark.parametrize("memory", [12 * MIB, 16 * MIB, 24 * MIB])
 def test_a_small_budget_is_spent_on_large_kernel_calls(memory: int) -> None:
     arrays = arguments(1, 1, 1 << 14, is_causal=True)

@@ -64,7 +64,7 @@ def test_tasks_of_a_cut_own_each_visible_pair_once_and_are_no_larger_than_it_say
     mask: Mask | None, n_groups: int, most_keys: int, most_runs: int
 ) -> None:
     problem, owners = cqs.plan(*[(1, 300, 1)] * 3, mask=mask).problem, np.zeros((300, 300), int)
-    with patch.multiple("cqs.schedule.local", MOST_GAP=2, _MOST_RUNS=most_runs):
+    with patch.multiple("cqs.schedule.local", MOST_GAP=2, _MOST_RUNS=most_runs, _SCATTERED=1):
         cut = LocalCut(Reach.of(problem, n_groups), most_keys)
         plan = cut.plan(Grain(), Setting())
         tasks = list(plan.tasks())
@@ -130,6 +130,22 @@ def test_global_queries_read_all_keys_once_more() -> None:
     n = 1 << 21
     plan = backward_plan(1, n, mask=WINDOW | KeyLengths(n, 3), memory=3 * 256 * n + 32 * MIB)
     assert sum(map(plan.held_bytes, plan.tasks())) < 2.1 * 3 * 256 * n
+
+
+def test_few_groups_of_a_random_graph_are_asked_about() -> None:
+    n = 1 << 18
+    keys = np.random.default_rng(0).integers(0, n, n)
+    problem = cqs.plan(*[(1, n, 1)] * 3, mask=Ranges(keys, keys + 1)).problem
+    with patch.object(Ranges, "may_reach", autospec=True, side_effect=Ranges.may_reach) as asked:
+        assert Reach.of(problem, 128) is None
+    assert asked.call_count == 1
+
+
+def test_the_next_step_of_training_does_not_search_again() -> None:
+    first = backward_plan(1, N, memory=41 * MIB)
+    with patch("cqs.second_pass.budget.head_choices", side_effect=AssertionError):
+        assert backward_plan(1, N, memory=41 * MIB) == first
+    assert backward_plan(1, N, memory=41 * MIB, kernel="blockwise") != first
 
 
 def test_the_least_budget_is_named() -> None:

@@ -45,11 +45,11 @@ def shared(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     answers: list[bool] = []
 
     def spy(*args: Any, **options: Any) -> Any:
-        dq = short_heads.differentiate_short_heads(*args, **options)
+        dq = short_heads.differentiate_together(*args, **options)
         answers.append(dq is not None)
         return dq
 
-    monkeypatch.setattr(per_head, "differentiate_short_heads", spy)
+    monkeypatch.setattr(per_head, "differentiate_together", spy)
     return answers
 
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from cqs.backward.candidate import GradientCandidate
-from cqs.backward.units import Sharing
+from cqs.backward.units import ENOUGH_HEADS, Sharing
 from cqs.problem import DTYPES
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
@@ -55,7 +55,7 @@ class BackwardCandidate(GradientCandidate):
         of_bias, beside = self._bias_numbers(call, sizes)
         # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
         is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
-        is_here = self._is_compiled and not self.setting.executor_workers  # so that it can be adopted
+        is_here = self._is_compiled and not self.setting.executor_workers  # see `GradientAdder._sum`
         is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None
         result = 0 if is_adopted else (keys + sizes.query_rows * call.n_heads * p.width) * a
         result += 0 if is_whole else of_bias * a
@@ -77,18 +77,22 @@ class BackwardCandidate(GradientCandidate):
         return self._seconds_of_run(flops, self._moved_bytes, of_a_query) + self._table_seconds
 
     @property
-    def effort(self) -> float:
+    def relative_work(self) -> float:
         """Five matrix products, where attention has two."""
         return 2.5
 
     @property
     def call_parts(self) -> int:
         """Number of threads that can compute the key heads of a task at the same time; see `per_head`."""
-        mask = self.problem.mask
+        p, mask = self.problem, self.problem.mask
         if self.bias is not None or self._is_array_code or (self.heads_differ and not mask.is_shared):
             return self._head_parts
-        call = CallShape.of(self.problem, self.grain, self.sizes)
-        return self._head_parts * Sharing.of(call if mask.is_shared else replace(call, batch=1), mask).threads
+        call = CallShape.of(p, self.grain, self.sizes)
+        call = call if mask.is_shared else replace(call, batch=1)
+        of_few_heads = -(-ENOUGH_HEADS // max(call.batch * call.kv_heads, 1))
+        # each thread has sums for all keys; if those outweigh the queries, more tasks take less memory
+        most = max(of_few_heads, call.shared * p.n_queries // max(p.n_keys, 1))
+        return self._head_parts * min(Sharing.of(call, mask).threads, most)
 
     @property
     def is_lean_alone(self) -> bool:

@@ -57,7 +57,7 @@ class GradientCandidate(PassCandidate):
         """Bound the numbers for the gradient of the bias: in the result of a task, and in the buffers of a thread."""
         if self.bias is None:
             return 0, 0
-        strips = 2 * self.n_groups**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
+        strips = 2 * self.n_runs**2 if self.strategy == "cqs" else 1  # at most, as work is balanced
         of_task = call, strips, sizes.query_rows, sizes.key_tokens
         return self.bias.most_of_task(*of_task), self.bias.most_beside(*of_task)
 

@@ -12,7 +12,7 @@ from cqs.backend.workspace import Workspace
 from cqs.backward.heads import Differentiate, differentiate_heads, keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
-from cqs.backward.short_heads import differentiate_short_heads
+from cqs.backward.short_heads import differentiate_together
 from cqs.backward.stacks import captured_of, differentiate_stacks, for_each_stack, most_stacked, share
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
@@ -60,7 +60,7 @@ def differentiate_per_head(
         # the forward pass joins few rows of heads that differ only in their biases; see `CallCut.heads`
         n_together = rows.q.shape[-3] // chunks[0].k.shape[-3] if prod(region.mask.lead[-1:]) == 1 else 1
         kernel = partial(differentiate_compiled, n_together=n_together)
-        together = differentiate_short_heads(
+        together = differentiate_together(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             entries=tuple(head_in_problem(heads, b) for b in np.ndindex(*batch)), bias_sums=bias_sums,
             n_together=n_together,

@@ -28,12 +28,12 @@ from cqs.schedule.block_sizes import MOST_HEAD_SUMS, MOST_ITEMS
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
-__all__ = ["differentiate_short_heads"]
+__all__ = ["differentiate_together"]
 
 _MOST_SHORT_PAIRS = 1 << 20  # of a short head; a longer one takes many times as long as the Python code of a call
 
 
-def differentiate_short_heads(
+def differentiate_together(
     rows: QueryRows,
     chunks: Sequence[KeyChunk],
     gradients: Sequence[KeyChunk],

@@ -23,6 +23,7 @@ __all__ = ["ENOUGH_HEADS", "MOST_SUMMED", "Part", "Sharing", "Turn", "in_turns",
 MOST_SUMMED = 4096  # queries of a part: short sums, and short sums of those, are more accurate
 ENOUGH_HEADS = 4  # of a call; the rows of fewer are split into shares
 _MOST_THREADS = 4  # of a key head, since each has a buffer for all its keys
+_KEYS_A_ROW = 4  # most keys in these buffers for each query, if there are enough key heads
 _TURN_WORK = 1 << 23  # visible pairs times D + E, for which a turn takes longer than its Python
 _NARROW_WORK = 1 << 26  # the same for a share under a narrow mask, which also needs tables of its own
 _PARTS_A_THREAD = 4  # of the rows of one head, which are not equally heavy
@@ -47,7 +48,8 @@ class Sharing(NamedTuple):
         shares = min(-(-min(n_units, ENOUGH_HEADS) // call.n_heads), -(-T // BACKWARD_LANES), n_turns)
         shares = 1 << shares.bit_length() - 1  # three would leave one of two threads idle
         of_rows = max(shares, T // (_PARTS_A_THREAD * MOST_SUMMED))
-        return cls(shares, min(of_rows * -(-call.shared // together), _MOST_THREADS))
+        affordable = max(-(-ENOUGH_HEADS // (call.batch * call.kv_heads)), _KEYS_A_ROW * call.shared * T // call.n_keys)
+        return cls(shares, min(of_rows * -(-call.shared // together), affordable, _MOST_THREADS))
 
 
 class Turn:
@@ -72,7 +74,7 @@ class Turn:
         self._before.release()
 
     def due(self, unfit: list[list[int]]) -> list[list[int]]:
-        """Note heads that are left to array code. Return all that were noted if this is the last head of its rows."""
+        """During the turn, note heads that are left to array code. Return all if no head of its rows follows."""
         self._unfit += unfit
         if not self._is_last_head:
             return []

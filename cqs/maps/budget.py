@@ -73,7 +73,7 @@ class MapCandidate(PassCandidate):
         rows, keys = sizes.bundle_rows * call.n_heads, sizes.key_tokens * call.batch * call.kv_heads
         task += self.is_staged * (rows + keys) * p.width * p.itemsize
         task += sizes.is_bundled * rows * (p.width * p.itemsize + 2 * call.itemsize)  # joined, with lse and its rest
-        adding = result if self.n_groups > 1 else 0  # bins with gaps between them are copied
+        adding = result if self.n_runs > 1 else 0  # bins with gaps between them are copied
         n_bytes = self._bytes_of_run(sizes, result, task, self._scratch_bytes(call))
         return self.bins_bytes + self.lse_bytes + self._map_bytes + adding + n_bytes
 
@@ -96,7 +96,7 @@ class MapCandidate(PassCandidate):
         return self._seconds_of_run(flops, moved)
 
     @property
-    def effort(self) -> float:
+    def relative_work(self) -> float:
         """Array code for one matrix product and the sums of bins, relative to attention."""
         return 2.0
 
@@ -122,7 +122,7 @@ class MapCandidate(PassCandidate):
 
     def _most_sums(self, n_queries: int, n_keys: int) -> int:
         """Return the most sums of one head that so many tokens of a task add to."""
-        return self.rows.most_of(n_queries, self.n_groups) * self.columns.most_of(n_keys, self.n_groups)
+        return self.rows.most_of(n_queries, self.n_runs) * self.columns.most_of(n_keys, self.n_runs)
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of one head, or of a stack."""

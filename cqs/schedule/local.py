@@ -33,6 +33,7 @@ __all__ = ["LocalCut", "LocalPlan", "Reach", "local_choices"]
 _LEAST_GROUPS, _MOST_GROUPS = 8, 1 << 14  # the mask is asked about each
 _LEAST_ROWS = 256  # of a group
 _MOST_RUNS = 256  # of the keys of a group; each is read and added on its own
+_SCATTERED = 4  # a group with over half as many runs is not local if it reads more than one key in so many
 _MOST_READS = 3  # of a key on average, for a mask to count as local: twice by neighbours, and once by global queries
 
 
@@ -46,12 +47,18 @@ class Reach:
 
     @classmethod
     def of(cls, problem: AttentionProblem, n_groups: int, most_keys: float = inf) -> Self | None:
-        """Ask the mask about each group. Return None as soon as they read more than `most_keys` keys together."""
+        """Ask the mask about each group.
+
+        Return None as soon as they read more than `most_keys` keys together, or the keys of one are scattered over
+        much of the sequence, as in a random graph. That takes long to ask about, and saves little.
+        """
         n_keys, n_runs = np.zeros((2, n_groups), np.int64)
         for g in reversed(range(n_groups)):  # usually, the last see most
-            runs = _runs(problem, _queries(problem, g, n_groups))
+            reached = problem.mask.may_reach(_queries(problem, g, n_groups), range(problem.n_keys))
+            runs = _joined(reached)
             n_keys[g], n_runs[g] = sum(map(len, runs)), len(runs)
-            if (most_keys := most_keys - n_keys[g]) < 0:
+            most_keys -= n_keys[g]
+            if most_keys < 0 or (2 * len(reached) > _MOST_RUNS and _SCATTERED * n_keys[g] > problem.n_keys):
                 return None
         return cls(problem, n_keys, n_runs)
 
@@ -99,10 +106,10 @@ class LocalCut:
 
     def strips(self, i: int) -> Iterator[Strip]:
         """Return the single strip of task i."""
-        g, n, count = self._place(i)
-        rows = _queries(self.reach.problem, g, self.n_groups)
+        p, (g, n, count) = self.reach.problem, self._place(i)
+        rows = _queries(p, g, self.n_groups)
         share = group(n, count, int(self.reach.n_keys[g])).tokens
-        keys = (Group(n, x.start, x.stop) for x in _taken(_runs(self.reach.problem, rows), share))
+        keys = (Group(n, x.start, x.stop) for x in _taken(_joined(p.mask.may_reach(rows, range(p.n_keys))), share))
         yield Strip(Group(g, rows.start, rows.stop), tuple(keys))
 
     def completed_rows(self, i: int) -> range:
@@ -163,7 +170,7 @@ class LocalCut:
 class LocalPlan(Plan):
     """A plan whose tasks are those of a `LocalCut`. Only gradients, maps and tangents have such plans."""
 
-    local: LocalCut = field(kw_only=True, repr=False, compare=False)
+    local: LocalCut = field(kw_only=True, repr=False, compare=False)  # follows from the numbers of groups and tasks
 
     def __reduce__(self) -> tuple[Any, ...]:
         return partial(type(self), local=self.local), super().__reduce__()[1]
@@ -202,9 +209,8 @@ def _queries(problem: AttentionProblem, g: int, n_groups: int) -> range:
     return group(g, n_groups, problem.n_queries).tokens
 
 
-def _runs(problem: AttentionProblem, rows: range) -> Sequence[range]:
-    """Return the keys that some queries read. Small gaps between those that they reach are closed."""
-    runs = problem.mask.may_reach(rows, range(problem.n_keys))
+def _joined(runs: Sequence[range]) -> Sequence[range]:
+    """Close the small gaps between runs of keys, and the smallest others if there are too many."""
     gaps = sorted((b.start - a.stop for a, b in pairwise(runs)), reverse=True)
     return merged(list(runs), max([MOST_GAP, *gaps[_MOST_RUNS - 1 : _MOST_RUNS]]))
 

@@ -1,6 +1,8 @@
 """A cache of recent plans, for callers that need the same plan repeatedly, such as the layers of a model."""
 
+from collections.abc import Callable, Hashable
 from functools import lru_cache
+from typing import TypeVar, cast
 
 from cqs.machine import available_cpus
 from cqs.masks import Mask
@@ -9,12 +11,21 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.plan import Plan
 from cqs.schedule.scheduler import Scheduler
 
-__all__ = ["cached_plan", "forget_plans", "is_cacheable"]
+__all__ = ["cached", "cached_plan", "forget_plans", "is_cacheable"]
+
+T = TypeVar("T")
 
 
 def cached_plan(scheduler: Scheduler, problem: AttentionProblem) -> Plan:
     """Return `scheduler.plan(problem)`, from the cache if it is one of the last 16 plans and its mask allows that."""
-    return _planned(scheduler, problem, available_cpus()) if is_cacheable(problem.mask) else scheduler.plan(problem)
+    return cached(Scheduler.plan, scheduler, problem)
+
+
+def cached(plan: Callable[..., T], scheduler: Scheduler, problem: AttentionProblem, *others: Hashable) -> T:
+    """Do what `cached_plan` does for any function that plans."""
+    if not is_cacheable(problem.mask):
+        return plan(scheduler, problem, *others)
+    return cast(T, _planned(plan, available_cpus(), scheduler, problem, *others))
 
 
 def is_cacheable(mask: Mask) -> bool:
@@ -31,8 +42,8 @@ def _is_ours(mask: Mask) -> bool:
 
 
 @lru_cache(maxsize=16)
-def _planned(scheduler: Scheduler, problem: AttentionProblem, n_cpus: int) -> Plan:
-    return scheduler.plan(problem)
+def _planned(plan: Callable[..., object], n_cpus: int, *arguments: Hashable) -> object:
+    return plan(*arguments)
 
 
 def forget_plans() -> None:

@@ -22,7 +22,7 @@ from cqs.schedule.budget import (
     worker_choices,
 )
 from cqs.schedule.local import LocalCut, Reach, local_choices
-from cqs.schedule.plan_cache import cached_plan
+from cqs.schedule.plan_cache import cached, cached_plan
 from cqs.schedule.teams import tasks_in_flight
 from cqs.second_pass.candidate import BLOCK_COSTS, PassCandidate
 from cqs.sources import Input, InputSource, cached_bytes
@@ -68,7 +68,22 @@ def fastest_within(
         disk than the machine holds.
     """
     memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
-    families = partial(_families, partial(make, problem, is_staged=is_staged), problem, scheduler, inputs)
+    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
+    setting = replace(
+        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
+        memory=memory,  # by which engines know that they must not run more tasks
+    )  # fmt: skip
+    like = make(problem, "tiles", 1, Grain(), setting, is_staged)
+    best: C = cached(_fastest, replace(scheduler, setting=setting), problem, like)
+    if is_staged and not best.setting.executor_workers:
+        check_memory(problem, memory, best.projected_bytes)
+    return best
+
+
+def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
+    """Search among the candidates that are `like` one, but cut and run in other ways."""
+    memory, families = parse_bytes("memory", scheduler.memory), partial(_families, like, scheduler)
 
     def worth_a_try(candidates: Iterator[C]) -> Iterator[C]:
         """Yield the one with the fewest workers that fits, and the first that also has a task for each in flight."""
@@ -90,8 +105,6 @@ def fastest_within(
         if (seconds := candidate.seconds(flops)) < lowest:
             best, lowest = candidate, seconds
     if best is not None:
-        if is_staged and not best.setting.executor_workers:
-            check_memory(problem, memory, best.projected_bytes)
         return best
     least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
@@ -122,7 +135,7 @@ def plan_without_budget(
 def _local_plan(
     problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> tuple[Plan, LocalCut] | None:
-    """Return a plan that cuts only the queries, if its tasks hold little and keep all threads busy."""
+    """Return a plan of groups of queries, if its tasks hold little and keep all threads busy."""
     setting = scheduler.setting
     n_heads = problem.n_batch_heads if problem.mask.is_shared and not setting.changes_scores else 1  # of a kernel call
     for_a_call = _CALL_NUMBERS // max(n_heads * (problem.width + problem.value_width), 1)
@@ -154,27 +167,25 @@ def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator
         raise BudgetError.of("memory", rule, format_bytes(n_bytes), "raise it") from None
 
 
-def _families(
-    make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
-) -> Iterator[Iterator[C]]:
+def _families(like: C, scheduler: Scheduler) -> Iterator[Iterator[C]]:
     """Yield families of candidates that differ only in their numbers of workers, which increase."""
-    reach_of = cache(partial(Reach.of, problem))
+    problem, reach_of = like.problem, cache(partial(Reach.of, like.problem))
 
     @cache
-    def cut_into(n_groups: int, aspect: float) -> LocalCut:
+    def cut_into(n_groups: int, aspect: float) -> LocalCut | None:
         reach = reach_of(n_groups)
-        assert reach is not None
-        return LocalCut(reach, int(aspect * problem.n_queries / n_groups))
+        return None if reach is None else LocalCut(reach, int(aspect * problem.n_queries / n_groups))
 
     def for_any_mask(strategy: str, grain: Grain, setting: Setting) -> Iterator[C]:
         for W in _workers_to_try(problem, strategy) if scheduler.workers is None else [scheduler.workers]:
-            yield make(strategy, W, grain, setting)
+            yield replace(like, strategy=strategy, workers=W, grain=grain, setting=setting)
 
     def by_reach(aspect: float, grain: Grain, setting: Setting) -> Iterator[C]:
-        for local in (cut_into(n_groups, aspect) for n_groups in local_choices(problem)):
-            yield make("tiles", local.n_tasks, grain, setting, local=local)
+        cuts = filter(None, (cut_into(n_groups, aspect) for n_groups in local_choices(problem)))
+        for cut in takewhile(lambda cut: cut.n_tasks <= MOST_WORKERS, cuts):
+            yield replace(like, strategy="tiles", workers=cut.n_tasks, grain=grain, setting=setting, local=cut)
 
-    for strategy, setting, heads, block_bytes in _ways(problem, scheduler, inputs):
+    for strategy, setting, heads, block_bytes in _ways(problem, scheduler):
         grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
         yield for_any_mask(strategy, grain, setting)
         if strategy == "tiles" and scheduler.workers is None and not outline_of(problem.mask).hides_nothing:
@@ -191,16 +202,9 @@ def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     return [counts[i] for i in sorted({int(1.3**n) - 1 for n in range(64)}) if i < len(counts)]
 
 
-def _ways(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
-) -> Iterator[tuple[str, Setting, HeadChoice, int]]:
+def _ways(problem: AttentionProblem, scheduler: Scheduler) -> Iterator[tuple[str, Setting, HeadChoice, int]]:
     """Yield everything that candidates differ in, except the number of workers."""
-    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
-    setting = replace(
-        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
-        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
-        memory=parse_bytes("memory", scheduler.memory),  # by which engines know that they must not run more tasks
-    )  # fmt: skip
+    setting = scheduler.setting
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     in_teams = [replace(setting, in_flight=setting.threads >> i) for i in range(setting.threads.bit_length() - 1)]
     for strategy in scheduler.strategies_for(problem):

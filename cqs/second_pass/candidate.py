@@ -7,9 +7,7 @@ from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Setting
-from cqs.schedule.budget import (
-    cover_size,
-)
+from cqs.schedule.budget import cover_size
 from cqs.schedule.chunks import read_of_chunks
 from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.local import LocalCut
@@ -67,7 +65,7 @@ class PassCandidate(ABC):
 
     @property
     @abstractmethod
-    def effort(self) -> float:
+    def relative_work(self) -> float:
         """The time of the arithmetic, relative to that of attention."""
 
     @property
@@ -88,7 +86,7 @@ class PassCandidate(ABC):
     def least_seconds(self, flops: float) -> float:
         """Return a lower bound of `seconds` that is quick to find, and also holds for more workers."""
         n_threads = max(self.setting.threads, self.setting.in_flight)
-        return self.effort * flops / (n_threads * _FLOPS) + self.n_tasks * (_TASK_SECONDS + _CALL_SECONDS)
+        return self.relative_work * flops / (n_threads * _FLOPS) + self.n_tasks * (_TASK_SECONDS + _CALL_SECONDS)
 
     def plan(self) -> Plan:
         """Return the plan."""
@@ -104,7 +102,7 @@ class PassCandidate(ABC):
         return self.workers * n_head_blocks(self.problem, self.grain)
 
     @property
-    def n_groups(self) -> int:
+    def n_runs(self) -> int:
         """Most runs of consecutive queries, or keys, that a task has."""
         if self.local is not None:
             return self.local.sizes.key_groups
@@ -115,7 +113,7 @@ class PassCandidate(ABC):
         """Upper bounds of the sizes of the tasks."""
         if self.local is not None:
             return self.local.sizes
-        return bounded_sizes(self.problem, self.strategy, self.workers, self.n_groups, self.grain, self.setting)
+        return bounded_sizes(self.problem, self.strategy, self.workers, self.n_runs, self.grain, self.setting)
 
     def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
         """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
@@ -156,7 +154,7 @@ class PassCandidate(ABC):
         """Time of a task beside its arithmetic. That of a quorum has a kernel call for each group, and W tiles."""
         is_in_team = self.setting.threads > self._at_once and self.call_parts > 1
         of_a_call = _CALL_SECONDS + is_in_team * _TEAM_SECONDS / self._at_once  # teams wait at the same time
-        n_calls, n_tiles = (self.n_groups, self.workers) if self.strategy == "cqs" else (1, self.n_groups)
+        n_calls, n_tiles = (self.n_runs, self.workers) if self.strategy == "cqs" else (1, self.n_runs)
         return _TASK_SECONDS + n_calls * of_a_call + n_tiles * _TILE_SECONDS
 
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
@@ -166,13 +164,15 @@ class PassCandidate(ABC):
         if self._is_array_code:
             slowdown, serial = BLOCK_COSTS[grain.block_bytes]
             task_times = slowdown * max(task_times, 0 if setting.executor_workers else serial * n_tasks)
-        seconds = self.effort * flops / n_tasks / _FLOPS * task_times + n_tasks * self._python_seconds + moved / _BYTES
+        seconds = (
+            self.relative_work * flops / n_tasks / _FLOPS * task_times + n_tasks * self._python_seconds + moved / _BYTES
+        )
         if not setting.chunks:
             return seconds
         reads = (
             self.local.reads
             if self.local
-            else estimated_reads(p, self.strategy, self.workers, self.n_groups, grain, setting)
+            else estimated_reads(p, self.strategy, self.workers, self.n_runs, grain, setting)
         )
         n_bytes = read_of_chunks(p, grain, reads, setting, more_width)
         return seconds + decoding_seconds(n_bytes, reads.slices * n_head_blocks(p, grain), Rates.typical(setting))

@@ -53,7 +53,7 @@ class TangentCandidate(GradientCandidate):
         return self._seconds_of_run(flops, self._moved_bytes)
 
     @property
-    def effort(self) -> float:
+    def relative_work(self) -> float:
         """The matrix products of the pass, relative to the two of attention."""
         return self.kind.n_products / 2
 
@@ -72,5 +72,5 @@ class TangentCandidate(GradientCandidate):
         height, rows, columns, pairs = BlockSizes.of(call, self.grain.block_bytes)
         width = call.width + call.value_width
         numbers = (_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 10 * (rows + columns) * width
-        numbers += max(call.n_queries, rows) * (2 * width + _OF_A_ROW) * (self.n_groups > 1)  # strips are joined
+        numbers += max(call.n_queries, rows) * (2 * width + _OF_A_ROW) * (self.n_runs > 1)  # strips are joined
         return numbers * call.itemsize + mask_bytes(call, height) + _MASK_BLOCKS * pairs * call.is_masked
