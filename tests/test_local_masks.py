@@ -79,9 +79,9 @@ def test_tasks_of_a_cut_own_each_visible_pair_once_and_are_no_larger_than_it_say
 
 
 def test_an_engine_can_pickle_and_print_the_plan() -> None:
-    plan = backward_plan(1, N, mask=LONGFORMER)
+    plan = backward_plan(1, 8 * N, mask=WINDOW | KeyLengths(8 * N, 3))
     assert list(pickle.loads(pickle.dumps(plan)).tasks()) == list(plan.tasks())
-    assert "11 tasks, groups of queries" in str(plan)
+    assert "95 tasks, groups of queries" in str(plan)
     with pytest.raises(OptionError, match="pickle it"):
         plan.to_json()
 
@@ -157,20 +157,24 @@ def test_the_least_budget_is_named() -> None:
 @pytest.mark.parametrize(
     ("heads", "options"),
     [(4, {}), (1, {"workers": 1}), (1, {"strategy": "cqs"}), (1, {"mask": Causal()}), (1, {"engine": LocalEngine(64)})],
-    ids=["no shares", "workers", "strategy", "not local", "too few tasks"],
+    ids=["many heads", "workers", "strategy", "not local", "too few tasks"],
 )
 def test_other_calls_keep_their_quorums(heads: int, options: dict[str, Any]) -> None:
-    assert backward_plan(1, N).strategy == "tiles"
-    assert backward_plan(heads, N, **options).strategy == "cqs"
+    assert backward_plan(1, 8 * N).strategy == "tiles"
+    assert backward_plan(heads, 8 * N, **options).strategy == "cqs"
+
+
+def test_a_task_with_small_sums_is_not_cut() -> None:
+    assert len(backward_plan(1, 4 * N)) == 1
 
 
 def test_many_heads_with_calls_of_their_own_stay_in_one_task() -> None:
     assert len(backward_plan(32, N, bias=cqs.scores.ALiBi((0.5,) * 32))) == 1
 
 
-@pytest.mark.parametrize("memory", [None, 350 * MIB])
-def test_all_threads_share_the_group_that_has_all_the_work(memory: int | None) -> None:
-    plan = backward_plan(2, 2 * N, mask=KeyLengths(4096, 4096), memory=memory)
+@pytest.mark.parametrize(("n", "memory"), [(8 * N, None), (2 * N, 350 * MIB), (2 * N, 150 * MIB)])
+def test_all_threads_share_the_group_that_has_all_the_work(n: int, memory: int | None) -> None:
+    plan = backward_plan(2, n, mask=KeyLengths(4096, 4096), memory=memory)
     assert (plan.setting.threads, plan.setting.in_flight) == (2, 1)
 
 

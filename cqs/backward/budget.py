@@ -27,6 +27,7 @@ _BLOCKS, _CHANGES = 4, 5  # blocks of scores that array code holds, and how many
 _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
 _TABLE_SECONDS = 3e-4  # to make a table of the compiled loops
+_SMALL_SUMS = 128 << 20  # bytes, of all threads; saving them is not worth the time of more tasks
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -96,8 +97,10 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def is_lean_alone(self) -> bool:
-        """Whether the sums of a single task become the gradients, and those of its threads are smaller."""
-        are_many = self._is_compiled and self.setting.threads >= prod(self.problem.batch) * self.problem.n_kv_heads
+        """Whether the sums of a single task become the gradients, and those of its threads are small."""
+        p, threads = self.problem, self.setting.threads
+        n_bytes = threads * p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
+        are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
         return self.setting.output == "new" and not (self.is_staged or are_many)
 
     @property

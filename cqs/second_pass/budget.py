@@ -34,7 +34,7 @@ __all__ = ["budget_beside", "fastest_within", "plan_without_budget"]
 # Limits for groups of queries under a local mask, if there is no budget
 _LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
 _LEAST_CHUNKS = 4  # of a file in a group, since those at its ends are read twice
-_LEAST_TURNS = 4  # groups for each task that runs at a time; fewer would save no memory
+_LEAST_TURNS = 4  # tasks for each that runs at a time; fewer would save no memory
 _MOST_SLOWDOWN = 1.15  # by uneven work
 _ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
 _TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
