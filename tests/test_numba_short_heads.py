@@ -1,6 +1,7 @@
 """Gradients of short heads with masks and biases of their own: few calls compute them, on any number of threads."""
 
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import pytest
@@ -41,14 +42,21 @@ def check(arrays: list[np.ndarray], how: dict[str, Any], **options: Any) -> Any:
 
 @pytest.fixture
 def shared(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Whether the heads shared the call, for each call of a test."""
+    """Whether the heads shared the call as short ones, for each call of a test."""
     answers: list[bool] = []
+    computed, of_short_heads = short_heads._ShortHeads.computed, WeakValueDictionary[int, np.ndarray]()
+
+    def noted(*args: Any) -> Any:
+        dq = computed(*args)
+        of_short_heads[id(dq)] = dq
+        return dq
 
     def spy(*args: Any, **options: Any) -> Any:
         dq = short_heads.differentiate_together(*args, **options)
-        answers.append(dq is not None)
+        answers.append(id(dq) in of_short_heads)
         return dq
 
+    monkeypatch.setattr(short_heads._ShortHeads, "computed", noted)
     monkeypatch.setattr(per_head, "differentiate_together", spy)
     return answers
 
