@@ -64,7 +64,7 @@ def test_tasks_of_a_cut_own_each_visible_pair_once_and_are_no_larger_than_it_say
     mask: Mask | None, n_groups: int, most_keys: int, most_runs: int
 ) -> None:
     problem, owners = cqs.plan(*[(1, 300, 1)] * 3, mask=mask).problem, np.zeros((300, 300), int)
-    with patch.multiple("cqs.schedule.local", MOST_GAP=2, _MOST_RUNS=most_runs, _SCATTERED=1):
+    with patch.multiple("cqs.schedule.local", MOST_GAP=2, _MOST_RUNS=most_runs, _LARGE_SHARE=1):
         cut = LocalCut(Reach.of(problem, n_groups), most_keys)
         plan = cut.plan(Grain(), Setting())
         tasks = list(plan.tasks())
@@ -168,8 +168,8 @@ def test_a_task_with_small_sums_is_not_cut() -> None:
     assert len(backward_plan(1, 4 * N)) == 1
 
 
-def test_many_heads_with_calls_of_their_own_stay_in_one_task() -> None:
-    assert len(backward_plan(32, N, bias=cqs.scores.ALiBi((0.5,) * 32))) == 1
+def test_many_heads_with_biases_of_their_own_stay_in_one_task() -> None:
+    assert len(backward_plan(32, 8 * N, bias=cqs.scores.ALiBi((0.5,) * 32))) == 1
 
 
 @pytest.mark.parametrize(("n", "memory"), [(8 * N, None), (2 * N, 350 * MIB), (2 * N, 150 * MIB)])

@@ -41,8 +41,9 @@ def differentiate_per_head(
 ) -> Array:
     """Call `kernel` once if possible, else once per batch entry or head, with its own mask and scores.
 
-    One call is enough if all heads share mask and scores, and no gradient of a bias is requested. Short heads also
-    share a call, or a stack. `heads` says which heads of the problem `rows` has; by default all of them.
+    One call is enough if all heads share mask and scores, and no gradient of a bias is requested. Others may share a
+    stack, or a call; see `differentiate_together`.
+    `heads` says which heads of the problem `rows` has; by default all of them.
 
     The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.

@@ -15,7 +15,7 @@ from cqs.schedule.task import Bundle, Group, Strip, even_cuts
 
 __all__ = [
     "MOST_BUNDLED_ROWS", "MOST_PARTS", "SMALL_ROWS", "bundled", "bundled_rows", "bundles_of", "groups_in_reach",
-    "trimmed", "worth_one_piece",
+    "worth_one_piece",
 ]  # fmt: skip
 
 SMALL_ROWS = 128  # a strip with more rows is large enough for a matrix product of its own
@@ -146,7 +146,7 @@ def _seen(strip: Strip, mask: Mask, is_trimmed: bool) -> list[Group]:
     visible = [key for key in keys if (tokens := key.tokens) and mask.classify(queries, tokens) is not Coverage.EMPTY]
     if not is_trimmed:
         return visible
-    return [part for key in visible for part in trimmed(key, queries, mask)]
+    return [part for key in visible for part in _trimmed(key, queries, mask)]
 
 
 def _may_be_local(mask: Mask) -> bool:
@@ -161,7 +161,7 @@ def groups_in_reach(mask: Mask, queries: range, keys: Sequence[Group]) -> tuple[
     return merged([range(bisect_right(keys, x.start, key=stop), bisect_left(keys, x.stop, key=start)) for x in reached])
 
 
-def trimmed(key: Group, queries: range, mask: Mask) -> Iterator[Group]:
+def _trimmed(key: Group, queries: range, mask: Mask) -> Iterator[Group]:
     """Yield the parts of a key group that the queries see."""
     parts = mask.may_reach(queries, key.tokens)
     n_together = -(-len(parts) // MOST_PARTS)  # if there are very many parts, adjacent ones are read together

@@ -33,7 +33,7 @@ __all__ = ["LocalCut", "LocalPlan", "Reach", "local_choices"]
 _LEAST_GROUPS, _MOST_GROUPS = 8, 1 << 14  # the mask is asked about each
 _LEAST_ROWS = 256  # of a group
 _MOST_RUNS = 256  # of the keys of a group; each is read and added on its own
-_SCATTERED = 4  # a group with over half as many runs is not local if it reads more than one key in so many
+_MANY_RUNS, _LARGE_SHARE = 128, 0.25  # the keys of a group are scattered if they exceed both
 _MOST_READS = 3  # of a key on average, for a mask to count as local: twice by neighbours, and once by global queries
 
 
@@ -58,7 +58,8 @@ class Reach:
             runs = _joined(reached)
             n_keys[g], n_runs[g] = sum(map(len, runs)), len(runs)
             most_keys -= n_keys[g]
-            if most_keys < 0 or (2 * len(reached) > _MOST_RUNS and _SCATTERED * n_keys[g] > problem.n_keys):
+            is_scattered = len(reached) > _MANY_RUNS and n_keys[g] > _LARGE_SHARE * problem.n_keys
+            if most_keys < 0 or is_scattered:
                 return None
         return cls(problem, n_keys, n_runs)
 
@@ -141,7 +142,8 @@ class LocalCut:
             return 1.0
         counts = self._counts
         turns = (np.cumsum(counts) - 1) // (2 * in_flight)  # in which each group ends
-        heaviest = np.maximum.reduceat(self.reach.loads / counts, firsts := np.flatnonzero(np.diff(turns, prepend=-1)))
+        firsts = np.flatnonzero(np.diff(turns, prepend=-1))
+        heaviest = np.maximum.reduceat(self.reach.loads / counts, firsts)
         loads = np.add.reduceat(self.reach.loads, firsts)
         return float(np.maximum(in_flight * heaviest, loads).sum() / loads.sum())
 

@@ -15,7 +15,7 @@ from cqs.schedule.memory import objects_bytes
 from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.teams import stages
-from cqs.schedule.traffic import estimated_reads
+from cqs.schedule.traffic import TaskReads, estimated_reads
 
 __all__ = ["BLOCK_COSTS", "PassCandidate"]
 
@@ -115,6 +115,12 @@ class PassCandidate(ABC):
             return self.local.sizes
         return bounded_sizes(self.problem, self.strategy, self.workers, self.n_runs, self.grain, self.setting)
 
+    @property
+    def _reads(self) -> TaskReads:
+        if self.local is not None:
+            return self.local.reads
+        return estimated_reads(self.problem, self.strategy, self.workers, self.n_runs, self.grain, self.setting)
+
     def _bytes_of_run(self, sizes: TaskSizes, result: int, task: int, thread: int) -> int:
         """Return the bytes of a run, given those of a result, the others of a task, and those of a thread."""
         setting, in_flight = self.setting, min(self.setting.in_flight, self.n_tasks)
@@ -164,15 +170,10 @@ class PassCandidate(ABC):
         if self._is_array_code:
             slowdown, serial = BLOCK_COSTS[grain.block_bytes]
             task_times = slowdown * max(task_times, 0 if setting.executor_workers else serial * n_tasks)
-        seconds = (
-            self.relative_work * flops / n_tasks / _FLOPS * task_times + n_tasks * self._python_seconds + moved / _BYTES
-        )
+        seconds = self.relative_work * flops / n_tasks / _FLOPS * task_times
+        seconds += n_tasks * self._python_seconds + moved / _BYTES
         if not setting.chunks:
             return seconds
-        reads = (
-            self.local.reads
-            if self.local
-            else estimated_reads(p, self.strategy, self.workers, self.n_runs, grain, setting)
-        )
+        reads = self._reads
         n_bytes = read_of_chunks(p, grain, reads, setting, more_width)
         return seconds + decoding_seconds(n_bytes, reads.slices * n_head_blocks(p, grain), Rates.typical(setting))
