@@ -19,6 +19,7 @@ from cqs.masks import Coverage, Mask
 from cqs.partial import Partial, RowRuns, clear, copy_into, merge_into
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Group, Strip, Task, divide
+from cqs.schedule.gathering import steps_of
 from cqs.schedule.task import Read, parts_of
 from cqs.scores import Scores
 from cqs.sources import Source
@@ -102,17 +103,16 @@ class Computation:
             yield from self._divide_and_compute(_of_strip(task, strip), reason)
 
     def _compute_strip(self, task: Task, strip: Strip, feed: Feed) -> Partial:
-        """Hold the queries of a strip, read its keys part by part, and merge the results; see `Grain.keys_of_a_run`."""
-        assert self.grain.keys is not None
-        group, parts = strip.query, (part for key in strip.keys for part in parts_of(key, self.grain.keys))
+        """Hold the queries of a strip, read its keys step by step, and merge the results; see `Grain.keys_of_a_run`."""
+        group, steps = strip.query, steps_of(strip, self.grain)
         queries: Array = feed.take(Read("queries", group, task.heads), task.index)
         try:
             total = self._empty_sums(queries)
             if not self.grain.has_runs(self.problem):
-                self._compute_run(task, group, queries, parts, feed, total)
+                self._compute_run(task, group, queries, steps, feed, total)
                 return total
             recent = self._empty_sums(queries)
-            for _, run in groupby(parts, lambda part: part.start // self.grain.keys_of_a_run):
+            for _, run in groupby(steps, lambda step: step[0].start // self.grain.keys_of_a_run):
                 self._compute_run(task, group, queries, run, feed, recent)
                 for rows in self._parts_of_rows(group):
                     self._merge(total.at(..., _within(group, rows)), recent.at(..., _within(group, rows)))
@@ -124,19 +124,19 @@ class Computation:
             _let_go(feed, held)
 
     def _compute_run(
-        self, task: Task, group: Group, queries: Array, parts: Iterable[Group], feed: Feed, total: Partial
+        self, task: Task, group: Group, queries: Array, steps: Iterable[tuple[Group, ...]], feed: Feed, total: Partial
     ) -> None:
-        """Read some parts of keys one after the other, and merge their results into an empty total."""
+        """Read the keys of some steps one after the other, and merge their results into an empty total."""
         begun: set[Group] = set()  # parts of the queries that have a result
-        for part in parts:
-            chunk = self._take_keys(task, part, feed)
+        for step in steps:
+            chunks = list(filter(None, (self._take_keys(task, part, feed) for part in step)))
             try:
                 for rows in self._parts_of_rows(group):
-                    seeing = self._skip_blind_rows(task, rows, part)
+                    seeing = self._skip_blind_rows(task, rows, step)
                     if not seeing:
                         continue
                     local = _within(group, seeing)
-                    partial = self._compute_part(task, Strip(seeing, (part,)), queries[..., local, :], chunk)
+                    partial = self._compute_part(task, Strip(seeing, step), queries[..., local, :], chunks)
                     if rows in begun:
                         self._merge(total.at(..., local), partial)
                     else:
@@ -144,9 +144,7 @@ class Computation:
                     begun.add(rows)
                     del partial
             finally:
-                held: list[Array] = [] if chunk is None else [chunk]
-                del chunk
-                _let_go(feed, held)
+                _let_go(feed, chunks)
 
     def _parts_of_rows(self, group: Group) -> Iterator[Group]:
         return parts_of(group, self.grain.rows or len(group))
@@ -154,12 +152,12 @@ class Computation:
     def _merge(self, total: Partial, part: Partial) -> None:
         merge_for(self.attend)(namespace_of(out=total.out), [total], [part])
 
-    def _skip_blind_rows(self, task: Task, rows: Group, keys: Group) -> Group:
+    def _skip_blind_rows(self, task: Task, rows: Group, keys: Sequence[Group]) -> Group:
         """Report rows at both ends as done if they see none of the keys, and return the others."""
-        seeing = _trimmed(self.problem.mask, rows.tokens, keys.tokens)
+        seeing = _trimmed(self.problem.mask, rows.tokens, range(keys[0].start, keys[-1].stop))
         if self.emit is not None and len(seeing) < len(rows):
             n_rows = len(rows) - len(seeing)
-            self.emit(TileDone(task=task.index, start=perf_counter(), n_rows=n_rows, n_columns=len(keys)))
+            self.emit(TileDone(task=task.index, start=perf_counter(), n_rows=n_rows, n_columns=sum(map(len, keys))))
         return Group(rows.index, seeing.start, seeing.stop)
 
     def _empty_sums(self, queries: Array) -> Partial:
@@ -178,12 +176,12 @@ class Computation:
                 raise
             return None
 
-    def _compute_part(self, task: Task, strip: Strip, queries: Array, chunk: KeyChunk | None) -> Partial:
+    def _compute_part(self, task: Task, strip: Strip, queries: Array, chunks: list[KeyChunk]) -> Partial:
         """Compute some rows against some keys, in parts if necessary."""
         step, reason = _of_strip(task, strip), "its keys could not be read"
-        if chunk is not None:
+        if len(chunks) == len(strip.keys):
             try:
-                return self._attend(task, step.bundles[0], [queries], [chunk])
+                return self._attend(task, step.bundles[0], [queries], chunks)
             except Exception as error:
                 if not is_out_of_memory(error):
                     raise
@@ -238,6 +236,8 @@ def _trimmed(mask: Mask, rows: range, keys: range) -> range:
         return mask.classify(some, keys) is not Coverage.EMPTY
 
     cuts = range(_TRIM_STEP, len(rows), _TRIM_STEP)
+    if not cuts or (sees(rows[:_TRIM_STEP]) and sees(rows[cuts[-1] :])):
+        return rows
     first = _TRIM_STEP * bisect_left(cuts, True, key=lambda n: sees(rows[:n]))
     stop = _TRIM_STEP * (1 + bisect_left(cuts, True, key=lambda n: not sees(rows[n:])))
     if stop > len(rows):  # the last step is incomplete, so begin earlier

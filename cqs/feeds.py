@@ -23,6 +23,7 @@ from cqs.types import Array
 __all__ = ["Direct", "Feed", "ReadAhead"]
 
 Loaded = Array | KeyChunk
+_MOST_READY = 256  # groups that are read ahead; the objects of very short ones take more memory than their numbers
 
 
 class Feed(Protocol):
@@ -183,7 +184,8 @@ class ReadAhead:
 
         def is_decided() -> bool:
             is_needed = self._is_waited_for and not self._ready
-            return self._is_closed or task in self._skipped or is_needed or self._held_bytes + size <= self._limit
+            has_room = self._held_bytes + size <= self._limit and len(self._ready) < _MOST_READY
+            return self._is_closed or task in self._skipped or is_needed or has_room
 
         with self._lock:
             self._changed.wait_for(is_decided)

@@ -16,6 +16,7 @@ from cqs.events import Emit, Event, ResultLoaded, TileAdvanced, TileDone
 from cqs.machine import has_threads
 from cqs.schedule import Plan, Task
 from cqs.schedule.settings import head_block
+from cqs.schedule.traffic import some_tasks
 from cqs.units import format_count
 
 __all__ = ["Progress", "Report", "RunBar", "counting", "progress_bar", "reporting", "run_bar"]
@@ -197,10 +198,10 @@ class _Work:
     @classmethod
     def of(cls, plan: Plan, n_tasks: int, effort: float) -> "_Work":
         """Measure `n_tasks` tasks of a plan. For plans with many tasks, this is an estimate from a sample."""
-        p, W = plan.problem, plan.workers
-        chosen = range(W) if W <= _MOST_COUNTED else [(2 * i + 1) * W // (2 * _SAMPLE) for i in range(_SAMPLE)]
+        p, W, n = plan.problem, plan.workers, plan.n_different
+        chosen = range(n) if n <= _MOST_COUNTED else some_tasks(_SAMPLE, W, n // W)
         area = sum(_area(plan.task(i)) for i in chosen)
-        total = area * W // len(chosen) * p.n_batch_heads
+        total = area * W // max(len(chosen), 1) * p.n_batch_heads
         is_counted = p.mask.hides_nothing or p.mask.has_edges  # else counting evaluates the mask for every pair
         flops = p.flops(p.n_pairs) if is_counted else 2 * total * (p.width + p.value_width)
         n = max(len(plan), 1)

@@ -132,7 +132,7 @@ class Job:
             If the directory cannot be written to, or the disk has no room for the missing results.
         """
         n_missing, earlier = len(self.missing(range(len(plan)))), self.manifest
-        if plan.is_counted:
+        if plan.is_counted or plan.grain.gap is not None:  # then only the keys are in doubt
             traffic = plan.traffic
             self.directory.check_room(traffic.results * n_missing // max(len(plan), 1), out, traffic.written)
         inputs = {name: self._contents(name, earlier.inputs[name] if earlier else {}, plan.setting) for name in _INPUTS}

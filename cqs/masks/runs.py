@@ -1,12 +1,13 @@
 """Sets of keys as runs: disjoint ranges in increasing order."""
 
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 import numpy as np
 
 from cqs.types import Booleans, Integers
 
-__all__ = ["MOST_GAP", "gap_to_close", "in_both", "merged", "runs_around", "union_of"]
+__all__ = ["MOST_GAP", "at_most", "gap_to_close", "in_both", "merged", "runs_around", "union_of"]
 
 MOST_GAP = 64  # keys; to compute or evaluate so few in vain takes less time than another call
 _FEW_PAIRS = 1024  # the same in pairs, for few rows
@@ -26,6 +27,20 @@ def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
         else:
             union.append(part)
     return tuple(union)
+
+
+def at_most(n_runs: int, parts: Iterable[range], most_gap: int = MOST_GAP) -> tuple[range, ...]:
+    """Return at most `n_runs` runs around some ranges. Gaps up to `most_gap` are closed, and then the smallest others.
+
+    >>> at_most(2, [range(0, 1), range(50, 51), range(55, 56)], most_gap=0)
+    (range(0, 1), range(50, 56))
+    """
+    runs = merged(list(parts), most_gap)
+    if len(runs) <= n_runs:
+        return runs
+    after_gaps = sorted(range(1, len(runs)), key=lambda n: runs[n - 1].stop - runs[n].start)  # the widest first
+    cuts = 0, *sorted(after_gaps[: n_runs - 1]), len(runs)
+    return tuple(range(runs[first].start, runs[end - 1].stop) for first, end in pairwise(cuts))
 
 
 def union_of(starts: Integers, stops: Integers, most_gap: int = MOST_GAP) -> tuple[range, ...]:

@@ -8,6 +8,7 @@ that fit, the one that is predicted to be fastest is taken.
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from math import inf, isqrt, prod
 from operator import itemgetter
@@ -18,6 +19,8 @@ from cqs.problem import AttentionProblem
 from cqs.quorum import difference_cover, singer_moduli
 from cqs.quorum.finite_field import prime_power
 from cqs.schedule.cost import Rates
+from cqs.schedule.gathered_reads import GatheredReads
+from cqs.schedule.levels import LARGEST, Level, levels_for
 from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, longest_axis
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
@@ -37,39 +40,11 @@ __all__ = [
     "worker_choices",
 ]
 
-# Bytes of a block of scores, queries of a kernel call, keys streamed for it, and the speed of a kernel with such blocks
-# relative to the first level.
-_LEVELS = (
-    (2 << 20, 16384, 16384, 1.0),
-    (2 << 20, 8192, 8192, 0.97),
-    (1 << 20, 4096, 4096, 0.93),
-    (1 << 20, 4096, 2048, 0.88),
-    (512 << 10, 2048, 2048, 0.8),
-    (256 << 10, 1024, 1024, 0.6),
-    (64 << 10, 128, 128, 0.2),
-)
-_COMPILED_LEVELS = (  # the compiled kernel is almost as fast with small blocks, which leave memory for more queries
-    (2 << 20, 16384, 16384, 1.0),
-    (1 << 20, 8192, 8192, 0.99),
-    (512 << 10, 4096, 4096, 0.95),
-    (256 << 10, 4096, 4096, 0.92),
-    (256 << 10, 2048, 2048, 0.86),
-    (256 << 10, 1024, 1024, 0.78),
-    (64 << 10, 128, 128, 0.3),
-)
-_DEVICE_LEVELS = (
-    (256 << 20, 1 << 20, 1 << 16, 1.0),
-    (128 << 20, 1 << 18, 1 << 15, 0.98),
-    (64 << 20, 1 << 16, 1 << 14, 0.95),
-    (32 << 20, 1 << 14, 1 << 13, 0.85),
-    (8 << 20, 4096, 4096, 0.5),
-    (1 << 20, 512, 512, 0.1),
-    (64 << 10, 128, 128, 0.01),
-)
 MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
+_GATHERING_ROWS = (16384, 4096, 1024)  # of tasks that are tried if keys are gathered
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
 _SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
 
@@ -97,6 +72,8 @@ class Candidate(Projection):
         See `Plan`.
     speed : float
         Speed of the kernel with such blocks, relative to its best.
+    gathered : GatheredReads, optional
+        Estimator of reads, if the grain has a `gap`.
     """
 
     problem: AttentionProblem
@@ -106,6 +83,7 @@ class Candidate(Projection):
     grain: Grain
     setting: Setting
     speed: float
+    gathered: GatheredReads | None = None
 
     def seconds(self, flops: int) -> float:
         """Predict the run time on a typical machine, given the floating-point operations of the problem."""
@@ -122,6 +100,8 @@ class Candidate(Projection):
 
     @property
     def _reads(self) -> TaskReads:
+        if self.gathered is not None:
+            return self.gathered.of(self.workers, self.grain)
         return estimated_reads(self.problem, self.strategy, self.workers, self.size, self.grain, self.setting)
 
 
@@ -148,7 +128,7 @@ def best_within(
         Memory budget in bytes.
     """
     setting = replace(setting, memory=memory)
-    flops = problem.most_flops
+    flops, gathered = problem.most_flops, GatheredReads.of_plans(problem, setting)
     n_at_once = len(setting.devices) or (0 if setting.is_one_by_one else setting.n_cpus)
     fitting: list[tuple[float, Candidate]] = []
     fastest, enough = inf, memory + memory // 8  # a family of a group may need a little less than the last
@@ -160,7 +140,7 @@ def best_within(
         return not is_slow and families[-1].first_within(enough, workers) is not None
 
     for strategy, variant in product(strategies, _fewer(setting)):
-        groups = _groups(problem, strategy, variant)
+        groups = _groups(problem, strategy, variant, gathered)
         if all(group[-1].first_within(enough, workers) is None for group in _leanest(problem, groups)):
             continue  # too many threads for this memory
         for family in (family for group in groups if is_worth_a_try(group) for family in group):
@@ -217,23 +197,29 @@ class _Family:
         return None
 
     def worth_a_try(self, least: int, n_devices: int) -> list[int]:
-        """Return `least` and, with devices, the larger numbers of workers that give each one 1, 2, 4, ..., 32 tasks."""
-        multiples = (n_devices * n_tasks for n_tasks in _TASKS_OF_A_DEVICE)
-        indices = [bisect_left(self.choices, W) for W in multiples if n_devices and least < W]
+        """Return `least` and, with devices, the larger numbers of workers that give each one 1, 2, 4, ..., 32 tasks.
+
+        If keys are gathered, smaller groups of queries are tried too: they need fewer steps.
+        """
+        others, first = [n_devices * n_tasks for n_tasks in _TASKS_OF_A_DEVICE], self.at(least)
+        others += [first.problem.n_queries // rows for rows in _GATHERING_ROWS if first.gathered is not None]
+        indices = [bisect_left(self.choices, W) for W in others if least < W]
         return list(dict.fromkeys([least, *(self.choices[i] for i in indices if i < len(self.choices))]))
 
 
-def _groups(problem: AttentionProblem, strategy: str, setting: Setting) -> list[list[_Family]]:
+def _groups(
+    problem: AttentionProblem, strategy: str, setting: Setting, gathered: GatheredReads | None
+) -> list[list[_Family]]:
     """Return the families of candidates with these threads, in groups with the same speed, the fastest first.
 
     The last family of a group needs the least memory.
     """
-    on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
-    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
+    levels = levels_for(problem, strategy, setting)
+    make = partial(_maker, problem, strategy, gathered)
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
     of_heads = head_choices(problem, setting)
     ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(of_heads, spilling)]
-    return [[_Family(choices, _maker(problem, strategy, heads, level, way)) for heads, way in ways] for level in levels]
+    return [[_Family(choices, make(heads, level, way)) for heads, way in ways] for level in levels]
 
 
 def _leanest(problem: AttentionProblem, groups: list[list[_Family]]) -> Iterator[list[_Family]]:
@@ -268,16 +254,22 @@ def _fewer(setting: Setting) -> Iterator[Setting]:
 
 
 def _maker(
-    problem: AttentionProblem, strategy: str, heads: HeadChoice, level: tuple[int, int, int, float], setting: Setting
+    problem: AttentionProblem,
+    strategy: str,
+    gathered: GatheredReads | None,
+    heads: HeadChoice,
+    level: Level,
+    setting: Setting,
 ) -> Callable[[int], Candidate]:
     streams = not problem.mask.has_edges and problem.n_keys > _MANY_KEYS
+    gap = None if gathered is None else gathered.gap
 
     def make(W: int) -> Candidate:
         if strategy == "cqs":
-            grain = Grain(heads.kv_heads, block_bytes=level[0], entries=heads.entries)
-            return Candidate(problem, strategy, W, cover_size(W), grain, setting, level[-1])
-        grain = of_complete_rows(W, setting, heads, level, streams=streams)
-        return Candidate(problem, strategy, W, 0, grain, setting, level[-1])
+            grain = Grain(heads.kv_heads, block_bytes=level.block_bytes, entries=heads.entries)
+            return Candidate(problem, strategy, W, cover_size(W), grain, setting, level.speed)
+        grain = of_complete_rows(W, setting, heads, level, streams, gap)
+        return Candidate(problem, strategy, W, 0, grain, setting, level.speed, gathered)
 
     return make
 
@@ -286,8 +278,9 @@ def of_complete_rows(
     workers: int,
     setting: Setting,
     heads: HeadChoice = HeadChoice(),  # noqa: B008  # a tuple
-    level: tuple[int, int, int, float] = _LEVELS[0],
+    level: Level = LARGEST,
     streams: bool = False,
+    gap: int | None = None,
 ) -> Grain:
     """Return the grain of strategy "tiles" in which each task has one group of queries and all keys.
 
@@ -296,7 +289,7 @@ def of_complete_rows(
     block_bytes, rows, keys, _ = level
     if not (setting.is_staged or streams):
         return Grain(heads.kv_heads, workers, block_bytes=block_bytes, entries=heads.entries)
-    return Grain(heads.kv_heads, workers, rows, keys, block_bytes, heads.entries)
+    return Grain(heads.kv_heads, workers, rows, keys, block_bytes, heads.entries, gap)
 
 
 def cover_size(W: int) -> int:
@@ -351,7 +344,7 @@ def too_small(
     ways += (
         family.at(W)
         for strategy, variant in product(strategies, _fewer(setting))
-        for group in _leanest(problem, _groups(problem, strategy, variant))
+        for group in _leanest(problem, _groups(problem, strategy, variant, GatheredReads.of_plans(problem, setting)))
         for family in group
         for W in (_spread(family.choices) if workers is None else (workers,))
     )

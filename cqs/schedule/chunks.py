@@ -37,7 +37,7 @@ def read_of_chunks(
         for chunk in (setting.query_chunk, setting.key_chunk)
     )
     query_bytes = reads.queries * p.n_batch_heads * (p.width + more_width) * p.itemsize
-    return of_queries * query_bytes + of_keys * p.input_bytes(0, reads.keys)
+    return of_queries * query_bytes + of_keys * reads.keys * p.input_bytes(0, 1)
 
 
 def writes_of_chunk(problem: AttentionProblem, grain: Grain, n_groups: int, chunk: Chunk) -> float:

@@ -1,12 +1,14 @@
 """Prediction of a plan's run time from what it computes and moves. The model is only meant for comparing plans."""
 
 from dataclasses import dataclass
+from math import prod
 
-from cqs.schedule.call_shape import SHARED_FLOPS
+from cqs.masks import Mask
+from cqs.schedule.call_shape import SHARED_FLOPS, CallShape
 from cqs.schedule.settings import Setting
 from cqs.schedule.traffic import TaskReads, Traffic
 
-__all__ = ["Rates", "Run", "decoding_seconds"]
+__all__ = ["Rates", "Run", "decoding_seconds", "scattering_seconds"]
 
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
 _DEVICE_FLOPS = {"cudnn": 5e14, "gemm": 3e13}  # FLOP/s of recent data-centre GPUs, by kernel
@@ -18,6 +20,10 @@ _TILE_SECONDS = 4e-6  # overhead of each tile of a task; large quorums have many
 _MERGE_SECONDS = 5e-5  # overhead of each merge on a device, for one or more launches
 _SLICE_SECONDS, _CHUNKED_SECONDS = 1e-5, 8e-4  # overhead of reading a slice of a plain array, and of a chunked array
 _DECODED_BYTES = 5e8  # bytes/s of chunks that are decompressed and copied
+_SCATTERED_SLICE_SECONDS = 5e-5  # of Python for a slice, which no long kernel call hides
+_TABLES_SECONDS, _SPAN_SECONDS, _BLOCK_SECONDS = 1e-3, 1.5e-7, 3e-6  # for tables: of a call, a span, a block of rows
+_SMALL_BLOCK = 512 << 10  # bytes, at which tables are so small that they take twice as long
+_ROW_BYTES = 2e9  # bytes/s of results that a call writes, and that are merged, even if their rows see none of its keys
 _BESIDES = 0.3  # part of the shorter of computing and reading that is not hidden: they overlap but share the cores
 
 
@@ -161,6 +167,18 @@ class Run:
         return decoding_seconds(self.decoded, slices, rates)
 
 
-def decoding_seconds(n_bytes: float, n_slices: int, rates: Rates) -> float:
+def scattering_seconds(mask: Mask, call: CallShape, block_bytes: int, reads: TaskReads) -> float:
+    """Predict what a block of heads takes beyond `Run.seconds` if a mask scatters the keys that are read.
+
+    Calls and slices then have few scores each, so the time for their rows, and in Python, is no longer negligible.
+    """
+    of_mask = call.n_queries * mask.most_spans * _SPAN_SECONDS + call.n_small_blocks * _BLOCK_SECONDS
+    of_mask = _TABLES_SECONDS + of_mask * (1 + _SMALL_BLOCK / block_bytes)
+    of_results = call.n_heads * call.n_queries * call.widest_bytes / _ROW_BYTES
+    n_masks = call.n_heads if prod(mask.lead[-1:]) > 1 else 1 if mask.is_shared else call.batch
+    return reads.calls * (n_masks * of_mask + of_results) + reads.slices * _SCATTERED_SLICE_SECONDS
+
+
+def decoding_seconds(n_bytes: float, n_slices: float, rates: Rates) -> float:
     """Predict the time to read and decompress chunks of so many bytes, which some slices need."""
     return n_bytes * (1 / rates.bytes + 1 / _DECODED_BYTES) + n_slices * _CHUNKED_SECONDS

@@ -9,7 +9,6 @@ grows with the keys that all groups reach, and not with the square of the length
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise
 from math import inf
 from typing import Any, Self
 
@@ -18,7 +17,7 @@ import numpy as np
 from cqs.caching import lazy_property
 from cqs.errors import OptionError
 from cqs.masks.algebra import outline_of
-from cqs.masks.runs import MOST_GAP, merged
+from cqs.masks.runs import at_most
 from cqs.problem import AttentionProblem
 from cqs.schedule.layout import Layout
 from cqs.schedule.plan import Plan
@@ -55,7 +54,7 @@ class Reach:
         n_keys, n_runs = np.zeros((2, n_groups), np.int64)
         for g in reversed(range(n_groups)):  # usually, the last see most
             reached = problem.mask.may_reach(_queries(problem, g, n_groups), range(problem.n_keys))
-            runs = _joined(reached)
+            runs = at_most(_MOST_RUNS, reached)
             n_keys[g], n_runs[g] = sum(map(len, runs)), len(runs)
             most_keys -= n_keys[g]
             is_scattered = len(reached) > _MANY_RUNS and n_keys[g] > _LARGE_SHARE * problem.n_keys
@@ -110,7 +109,8 @@ class LocalCut:
         p, (g, n, count) = self.reach.problem, self._place(i)
         rows = _queries(p, g, self.n_groups)
         share = group(n, count, int(self.reach.n_keys[g])).tokens
-        keys = (Group(n, x.start, x.stop) for x in _taken(_joined(p.mask.may_reach(rows, range(p.n_keys))), share))
+        runs = at_most(_MOST_RUNS, p.mask.may_reach(rows, range(p.n_keys)))
+        keys = (Group(n, x.start, x.stop) for x in _taken(runs, share))
         yield Strip(Group(g, rows.start, rows.stop), tuple(keys))
 
     def completed_rows(self, i: int) -> range:
@@ -209,12 +209,6 @@ def local_choices(problem: AttentionProblem, least_rows: int = _LEAST_ROWS) -> l
 
 def _queries(problem: AttentionProblem, g: int, n_groups: int) -> range:
     return group(g, n_groups, problem.n_queries).tokens
-
-
-def _joined(runs: Sequence[range]) -> Sequence[range]:
-    """Close the small gaps between runs of keys, and the smallest others if there are too many."""
-    gaps = sorted((b.start - a.stop for a, b in pairwise(runs)), reverse=True)
-    return merged(list(runs), max([MOST_GAP, *gaps[_MOST_RUNS - 1 : _MOST_RUNS]]))
 
 
 def _taken(runs: Sequence[range], places: range) -> Iterator[range]:

@@ -35,6 +35,7 @@ MERGE_ROWS = 1 << 16  # the same for merging
 _MERGE_VECTORS = 15  # temporary numbers per row of a merge on a CPU
 _DEVICE_BASE_BYTES = 2 << 20  # alignment of arrays to 512 bytes, and fragmentation of the memory pool
 _SHARE_FOR_SLOTS = 0.9  # share of the unplanned memory that slots may use; their sizes are rounded up
+_CHUNK_BYTES = 2000  # of the objects for a run of keys in a step: arrays, their views for a head, and their places
 _BASE_BYTES = 1_000_000  # threads, events, mask classification, and everything else of constant size
 
 
@@ -148,6 +149,7 @@ def footprint(
     joined = sizes.bundle_rows * call.query_bytes if sizes.is_bundled else 0  # small strips that share a call
     result_bytes = sizes.query_rows * call.row_bytes
     unseen = 0 if problem.mask.hides_nothing else 2 * call.row_bytes  # a row for queries that see no key
+    gathered = 0 if grain.gap is None else in_flight * sizes.key_groups * _CHUNK_BYTES
     all_inputs = problem.input_bytes(problem.n_queries, problem.n_keys)  # upper limit of what is read at a time
     return Footprint(
         output=_output_bytes(problem, setting),
@@ -161,7 +163,7 @@ def footprint(
         kernel=kernel
         + setting.cached_bytes
         + in_flight * (setting.read_bytes + joined + call.part_bytes(problem, setting)),
-        objects=_BASE_BYTES + objects_bytes(setting, in_flight, sizes),
+        objects=_BASE_BYTES + objects_bytes(setting, in_flight, sizes) + gathered,
     )
 
 

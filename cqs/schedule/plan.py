@@ -4,25 +4,24 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
-from itertools import product
 from math import prod
 from typing import Any, Self
 
 from cqs.caching import lazy_property
 from cqs.checks import whole_number
 from cqs.errors import CQSError, OptionError
-from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.quorum import DifferenceCover
 from cqs.schedule.bundling import bundled_rows, bundles_of
 from cqs.schedule.cost import Rates
 from cqs.schedule.cut import Cut
+from cqs.schedule.gathering import gathering_task, masks_of
 from cqs.schedule.layout import Layout, layout_of
 from cqs.schedule.memory import cached_tasks
 from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, head_block, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes, counted_sizes
-from cqs.schedule.task import Bundle, HeadBlock, PlannedRead, Task, reads
+from cqs.schedule.task import Bundle, PlannedRead, Task, reads
 from cqs.schedule.traffic import TaskReads, counted_reads, estimated_reads
 from cqs.units import format_bytes, format_count, plural, shortened
 
@@ -72,6 +71,9 @@ class Plan(Projection):
             rule = f'be "cqs" with a base, or one of {", ".join(PLANNED[1:])} without'
             got = f"{self.strategy!r} with base {self.base}"
             raise OptionError.of("strategy", rule, got, "let `Scheduler` make the plan")
+        if self.grain.gap is not None and not (self.strategy == "tiles" and self.grain.is_streamed):
+            rule = "be None unless the strategy 'tiles' streams keys"
+            raise OptionError.of("gap", rule, self.grain.gap, "let `Scheduler` make the plan")
         if self.base is not None:
             T, S, remedy = self.problem.n_queries, self.problem.n_keys, "let `Scheduler` make the plan"
             if T != S:
@@ -120,7 +122,7 @@ class Plan(Projection):
         """Return the number of visible pairs that a task computes, for one head, or summed over its different masks."""
         if not isinstance(task, Task):
             raise OptionError.of("task", "be a `Task`", type(task).__name__, "as in `plan.load(plan.task(0))`")
-        masks, tiles = _masks_of(self.problem.mask, task.heads), task.tiles
+        masks, tiles = masks_of(self.problem.mask, task.heads), task.tiles
         return sum(mask.count(tile.query.tokens, tile.key.tokens) for mask in masks for tile in tiles)
 
     def loads(self) -> list[int]:
@@ -144,14 +146,19 @@ class Plan(Projection):
         return self.setting.sums_on_device and not self.completes_each
 
     @property
+    def n_different(self) -> int:
+        """Number of tasks after which their tiles repeat: W, unless each block of heads reads keys of its own."""
+        return min(self.workers, len(self)) if self.grain.gap is None or self.problem.mask.is_shared else len(self)
+
+    @property
     def is_counted(self) -> bool:
-        """Whether `traffic` is exact. For more than 500 workers it is an estimate if there is a mask, or few tokens.
+        """Whether `traffic` is exact. Beyond 500 different tasks it is an estimate if there is a mask, or few tokens.
 
         That of a quorum set then ignores the mask, so under a narrow window it is many times too large.
         """
         p = self.problem
         least = 1 if self.strategy == "tree" else self.workers  # tokens
-        return self.workers <= _MOST_COUNTED or (p.mask.hides_nothing and least <= min(p.n_queries, p.n_keys))
+        return self.n_different <= _MOST_COUNTED or (p.mask.hides_nothing and least <= min(p.n_queries, p.n_keys))
 
     def seconds(self, rates: Rates | None = None) -> float:
         """Predict the run time on a machine with these rates, by default those of a typical machine."""
@@ -249,6 +256,8 @@ class Plan(Projection):
 
         @lru_cache(maxsize=cached_tasks(W, self.setting))
         def task(i: int) -> Task:
+            if grain.gap is not None:
+                return gathering_task(problem, layout, grain, i)
             block, worker = divmod(i, W)
             return Task(i, bundles(worker), head_block(problem, grain, block))
 
@@ -256,15 +265,15 @@ class Plan(Projection):
 
     @lazy_property
     def _sizes(self) -> TaskSizes:
-        if self.workers <= _MOST_COUNTED:
-            return counted_sizes(map(self.task, range(min(self.workers, len(self)))), self.grain)
+        if self.n_different <= _MOST_COUNTED and self.grain.gap is None:  # to find scattered keys takes long
+            return counted_sizes(map(self.task, range(self.n_different)), self.grain)
         size = len(self.base or ())
         return bounded_sizes(self.problem, self.strategy, self.workers, size, self.grain, self.setting)
 
     @lazy_property
     def _reads(self) -> TaskReads:
-        if self.workers <= _MOST_COUNTED:
-            return counted_reads(map(self.task, range(min(self.workers, len(self)))), self.strategy, self.grain)
+        if self.n_different <= _MOST_COUNTED:
+            return counted_reads(map(self.task, range(self.n_different)), self.strategy, self.workers, self.grain)
         size = len(self.base or ())
         return estimated_reads(self.problem, self.strategy, self.workers, size, self.grain, self.setting)
 
@@ -274,12 +283,3 @@ class Plan(Projection):
         return {"tiles": "grid of equal rectangles", "ring": "ring of key groups", "tree": "tree over key groups"}[
             self.strategy
         ]
-
-
-def _masks_of(mask: Mask, heads: HeadBlock | None) -> list[Mask]:
-    """Return the different masks of a block of heads. For all heads, the mask itself stands for them."""
-    if heads is None or mask.is_shared:
-        return [mask]
-    axes = [i if isinstance(i, range) else [i] for i in (*heads.batch, heads.queries)]
-    lead = (1,) * (len(axes) - len(mask.lead)) + mask.lead
-    return list(map(mask.at, product(*(axis if n > 1 else axis[:1] for axis, n in zip(axes, lead, strict=True)))))

@@ -3,8 +3,10 @@
 from abc import ABC, abstractmethod
 
 from cqs.problem import AttentionProblem
+from cqs.schedule.call_shape import CallShape
 from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
-from cqs.schedule.cost import Rates, Run
+from cqs.schedule.cost import Rates, Run, scattering_seconds
+from cqs.schedule.gathering import is_scattered
 from cqs.schedule.layout import GridLayout
 from cqs.schedule.memory import Footprint, OpenRows, SlotBytes, footprint, slot_bytes
 from cqs.schedule.settings import RUN_RESULTS, Grain, Setting, n_head_blocks
@@ -84,7 +86,11 @@ class Projection(ABC):
         """Predict the run time on a machine with these rates, for this number of floating-point operations."""
         p, grain, setting, reads = self.problem, self.grain, self.setting, self._reads
         writes = writes_of_chunk(p, grain, self._groups_written, setting.out_chunk)
-        return Run(
+        scattering = 0.0
+        if is_scattered(p.mask, setting):
+            call = CallShape.of(p, grain, self._sizes)
+            scattering = n_head_blocks(p, grain) * scattering_seconds(p.mask, call, grain.block_bytes, reads)
+        return scattering + Run(
             flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,
             read_of_chunks(p, grain, reads, setting), writes, setting,
             is_streamed=self.grain.is_streamed, is_summed=not self.completes_each, heaviest=self._heaviest,

@@ -13,6 +13,7 @@ from cqs.schedule.block_sizes import PANEL
 from cqs.schedule.budget import Candidate, best_within, cover_size, of_complete_rows, settings_within, too_small
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
+from cqs.schedule.gathering import gap_for
 from cqs.schedule.plan import Plan
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
@@ -177,7 +178,7 @@ class Scheduler:
             grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
         strategy = strategies[0]
         if self._completes_rows(strategies):
-            strategy, grain = "tiles", of_complete_rows(workers, setting)
+            strategy, grain = "tiles", of_complete_rows(workers, setting, gap=gap_for(problem, setting))
         elif self.strategy == "auto" and strategy == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
         if self.workers is None and workers > 1:  # the bits of other plans must not depend on the machine

@@ -40,6 +40,9 @@ class Grain:
     entries : int
         Number of batch entries that a task computes, unless `kv_heads` is None. They are neighbours along the longest
         batch dimension.
+    gap : int or None
+        If it is given, a task reads only the runs of keys that its own heads see, and the gaps between them that have
+        at most so many keys. Short runs of streamed keys then share a kernel call; see `cqs.schedule.gathering`.
     """
 
     kv_heads: int | None = None
@@ -48,10 +51,11 @@ class Grain:
     keys: int | None = None
     block_bytes: int = BLOCK_BYTES
     entries: int = 1
+    gap: int | None = None
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
-            value, least = getattr(self, name), _LEAST_BLOCK_BYTES if name == "block_bytes" else 1
+            value, least = getattr(self, name), {"block_bytes": _LEAST_BLOCK_BYTES, "gap": 0}.get(name, 1)
             if value is not None or name in ("block_bytes", "entries"):
                 object.__setattr__(self, name, whole_number(name, value, least, "let `Scheduler` choose it"))
 

@@ -6,11 +6,14 @@ from itertools import pairwise
 
 from cqs.problem import AttentionProblem
 from cqs.schedule.bundling import MOST_BUNDLED_ROWS, MOST_PARTS, SMALL_ROWS, bundled_rows
+from cqs.schedule.gathering import most_runs, runs_of_a_step
 from cqs.schedule.layout import BalancedLayout, GridLayout
 from cqs.schedule.settings import Grain, Setting
 from cqs.schedule.task import Task, largest_cut
 
 __all__ = ["TaskSizes", "bounded_sizes", "counted_sizes", "sizes_of_a_strip"]
+
+_RUN_BYTES = 120  # of a group and its two numbers
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,14 +132,17 @@ def bounded_sizes(
         R = GridLayout(T, S, W, 1 if strategy == "tree" else grain.row_groups).n_rows
         most_in_row = (W + R - 1) // R
         rows, keys, n_groups = (most_in_row * T + W - 1) // W, -(-S // max(W // R, 1)), 1
-    n_tiles = n_groups if problem.mask.hides_nothing else n_groups * MOST_PARTS
+    n_tiles = n_groups * most_runs(problem.mask, grain)
     n_bytes = _object_bytes(n_tiles, n_tiles + 1)
+    if grain.gap is not None:
+        n_tiles = min(n_tiles, keys // (grain.gap + 1) + n_groups)
+        n_bytes = _object_bytes(n_tiles, min(n_tiles, MOST_PARTS) + 1) + _RUN_BYTES * max(n_tiles - MOST_PARTS, 0)
     if grain.keys is None:
         return TaskSizes(rows, rows, rows, keys, keys, -(-keys // n_groups), n_tiles, n_bytes, False)
     # a mask may leave any number of keys, whose parts may be larger than the parts of all keys
     part = min(grain.keys, keys) if not problem.mask.hides_nothing else _largest_cut_of_even(keys, grain.keys)
-    call_rows = _largest_cut_of_even(rows, grain.rows)
-    return TaskSizes(rows, rows, call_rows, part, min(2 * part, keys), part, 1, n_bytes, False)
+    call_rows, n_runs = _largest_cut_of_even(rows, grain.rows), min(runs_of_a_step(grain), n_tiles)
+    return TaskSizes(rows, rows, call_rows, part, min(2 * part, keys), part, n_runs, n_bytes, False)
 
 
 def _bundle_rows(p: AttentionProblem, n: int, n_held: int, grain: Grain, setting: Setting) -> tuple[int, bool]:

@@ -11,35 +11,37 @@ from cqs.masks.runs import merged
 from cqs.masks.samples import some_heads
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.bundling import MOST_BUNDLED_ROWS, SMALL_ROWS, bundled_rows
+from cqs.schedule.gathering import gathering_task, n_steps
 from cqs.schedule.layout import GridLayout
-from cqs.schedule.settings import Grain, Setting
+from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.task import Task
 
-__all__ = ["TaskReads", "Traffic", "counted_reads", "estimated_reads", "traffic"]
+__all__ = ["TaskReads", "Traffic", "counted_reads", "estimated_reads", "some_tasks", "traffic"]
 
 # The reach of some rows of a grid is computed, and extrapolated to the others: of one for so many pairs, within limits.
 _PAIRS_FOR_A_ROW, _FEW_ROWS_ASKED, _MOST_ROWS_ASKED = 1 << 22, 64, 512
+_SAMPLED_TASKS = 64  # whose scattered keys are looked up
 
 
 @dataclass(frozen=True, slots=True)
 class TaskReads:
-    """What tasks read and return, in tokens of each head unless stated otherwise.
+    """What tasks read and return, in tokens of each head unless stated otherwise; means, if heads differ.
 
     Parameters
     ----------
-    queries, keys : int
+    queries, keys : float
         Queries, which each return a row of results, and keys with their values.
-    passed : int
+    passed : float
         The part of these keys that workers in a ring pass on to their neighbours.
-    calls, slices : int
+    calls, slices : float
         Number of kernel calls, and number of slices of queries, keys and values that are read for them.
     """
 
-    queries: int
-    keys: int
-    passed: int
-    calls: int
-    slices: int
+    queries: float
+    keys: float
+    passed: float
+    calls: float
+    slices: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,25 +74,26 @@ class Traffic:
         return self.read + self.spilled + self.written
 
 
-def counted_reads(tasks: Iterable[Task], strategy: str, grain: Grain) -> TaskReads:
-    """Count what these tasks read, without reuse between tasks."""
-    queries = keys = passed = calls = slices = 0
+def counted_reads(tasks: Iterable[Task], strategy: str, workers: int, grain: Grain) -> TaskReads:
+    """Count what W tasks read, without reuse between them. Of more or fewer tasks, take the mean over the heads."""
+    sums, n_heads = [0] * 5, 0
     for task in tasks:
-        groups = task.key_groups
-        queries += sum(len(strip.query) for strip in task.strips)
-        # keys that are streamed are read again for each strip
-        keys += sum(map(len, groups if grain.keys is None else (key for strip in task.strips for key in strip.keys)))
-        if strategy == "ring":
-            passed += sum(len(key) for key in groups if key.index != task.index)
-        if grain.keys is None:
-            calls += len(task.bundles)
-            slices += len(task.strips) + 2 * len(groups)
-            continue
-        for strip in task.strips:
-            parts = sum(_cuts(len(key), grain.keys) for key in strip.keys)
-            calls += parts * _cuts(len(strip.query), grain.rows)
-            slices += 1 + 2 * parts
-    return TaskReads(queries, keys, passed, calls, slices)
+        n = 1 if task.heads is None else prod(task.heads.shape)
+        sums = [total + n * x for total, x in zip(sums, _reads_of(task, strategy, grain), strict=True)]
+        n_heads += n
+    return TaskReads(*(total * workers / max(n_heads, 1) for total in sums))
+
+
+def _reads_of(task: Task, strategy: str, grain: Grain) -> tuple[int, int, int, int, int]:
+    """Return the fields of `TaskReads` for a task. Keys that are streamed are read again for each strip."""
+    strips, groups = task.strips, task.key_groups
+    queries = sum(len(strip.query) for strip in strips)
+    passed = sum(len(key) for key in groups if key.index != task.index) if strategy == "ring" else 0
+    if grain.keys is None:
+        return queries, sum(map(len, groups)), passed, len(task.bundles), len(strips) + 2 * len(groups)
+    sizes = [len(key) for strip in strips for key in strip.keys]
+    calls = sum(n_steps(strip, grain) * _cuts(len(strip.query), grain.rows) for strip in strips)
+    return queries, sum(sizes), passed, calls, len(strips) + 2 * sum(_cuts(n, grain.keys) for n in sizes)
 
 
 def traffic(problem: AttentionProblem, reads: TaskReads, setting: Setting, result_dtype: str) -> Traffic:
@@ -98,10 +101,10 @@ def traffic(problem: AttentionProblem, reads: TaskReads, setting: Setting, resul
     p = problem
     row = p.n_batch_heads * p.row_bytes(result_dtype, setting.n_sums)
     key = prod(p.batch) * p.n_kv_heads * (p.width + p.value_width) * p.itemsize
-    results = reads.queries * row
+    results = round(reads.queries * row)
     return Traffic(
-        read=reads.queries * p.n_batch_heads * p.width * p.itemsize + reads.keys * key,
-        passed=reads.passed * key,
+        read=round(reads.queries * p.n_batch_heads * p.width * p.itemsize + reads.keys * key),
+        passed=round(reads.passed * key),
         results=results,
         # each result is written once, and read once: when the next is merged, or at the end
         spilled=2 * results if setting.is_spilled and not setting.devices else 0,
@@ -127,6 +130,10 @@ def estimated_reads(
     if strategy == "ring":
         return TaskReads(T, W * S, (W - 1) * S, W, (2 * W + 1) * W)
     layout = GridLayout(T, S, W, 1 if strategy == "tree" else grain.row_groups)
+    if grain.gap is not None:
+        n_blocks = 1 if problem.mask.is_shared and problem.n_batch_heads else n_head_blocks(problem, grain)
+        tasks = (gathering_task(problem, layout, grain, i) for i in some_tasks(_SAMPLED_TASKS, W, n_blocks))
+        return counted_reads(tasks, strategy, W, grain)
     R = layout.n_rows
     (n_queries, most_height), n_keys = _queries_of_rows(T, W, R), R * S
     if not (mask := outline_of(problem.mask)).hides_nothing:
@@ -141,6 +148,12 @@ def estimated_reads(
     parts = n_busy if grain.keys is None else -(-n_keys // grain.keys) + n_busy // 2  # those at the ends are smaller
     calls = parts * _cuts(most_height, grain.rows)
     return TaskReads(n_queries * n_busy // W, n_keys, 0, calls, n_busy + 2 * parts)
+
+
+def some_tasks(most: int, W: int, n_blocks: int) -> list[int]:
+    """Return the indices of a few tasks, evenly spaced both among the W of a block of heads and among the blocks."""
+    n = min(W * n_blocks, most)
+    return [(2 * i + 1) * n_blocks // (2 * n) * W + (2 * i + 1) * W // (2 * n) for i in range(n)]
 
 
 def _queries_of_rows(T: int, W: int, R: int) -> tuple[int, int]:

@@ -162,7 +162,7 @@ class InputSource:
 def read_group(name: str, x: Input, lead: HeadIndex, group: Group) -> Array:
     """Read the tokens of a group. Raise a `SourceError` unless they are as promised: compiled loops rely on that."""
     rows = x.read(lead, group.start, group.stop)
-    if type(x) is ArrayInput:
+    if type(x) in (ArrayInput, NpyInput):
         return rows
     if not isinstance(rows, np.ndarray) and not isinstance(x, ArrayInput):
         raise SourceError.of(name, "return NumPy arrays", type(rows).__name__, "let its `read` call `np.asarray`")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
-from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_random_pairs
+from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_idle_rules, without_random_pairs
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
 from cqs.kernels.numba.scores import Changes, changes_of, no_changes
 from cqs.kernels.numba.seen import BlockTables
@@ -74,7 +74,7 @@ class Variation:
         if masks and (len(masks) == 1 or prod(mask.lead) == 1):
             region, masks = replace(region, mask=mask.at(masks[0])), ()
         region, hidden_keys = without_hidden_keys(region)
-        return _Parts(region, random, array, hidden_keys, masks)
+        return _Parts(without_idle_rules(region), random, array, hidden_keys, masks)
 
     @property
     def tabled(self) -> Region:

@@ -16,7 +16,7 @@ from cqs.schedule.block_sizes import PANEL
 from cqs.scores import Scores
 from cqs.types import Booleans
 
-__all__ = ["without_array", "without_hidden_keys", "without_random_pairs"]
+__all__ = ["without_array", "without_hidden_keys", "without_idle_rules", "without_random_pairs"]
 
 _NO_KEYS = np.empty(0, bool)
 _SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
@@ -42,6 +42,15 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
     if len(rest) == len(parts):
         return region, _NO_KEYS
     return replace(region, mask=intersection(rest)), np.logical_not(seen, out=seen)
+
+
+def without_idle_rules(region: Region) -> Region:
+    """Return a region without rules beside blocks that hide nothing of it, as `Causal()` below the diagonal."""
+    if not region.mask.query_step or not isinstance(region.mask, And) or len(region.queries) != 1:
+        return region
+    rows, keys, parts = region.queries[0], region.key_hull, _parts(region.mask)
+    rest = [x for x in parts if x.arrays or x.lead or not x.has_edges or x.classify(rows, keys) is not Coverage.FULL]
+    return region if len(rest) == len(parts) else replace(region, mask=intersection(rest))
 
 
 def without_array(region: Region, n_heads: int) -> tuple[Region, Booleans | None]:

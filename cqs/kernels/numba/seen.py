@@ -26,6 +26,7 @@ __all__ = ["BlockTables"]
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
 _LEAST_TRIMMED = 16  # columns that are worth a piece of their own to save their flags
 _MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none
+_LEAST_ASKED_AGAIN = 16  # the same, from which it is worth asking whether rows see contiguous keys of a half
 
 
 class _Piece(NamedTuple):
@@ -111,6 +112,9 @@ class BlockTables:
         if self._step_bytes is None:
             return grouped_rows(blocks, self._most_rows)
         of_row, of_block, of_single = self._step_bytes
+        if of_row == 0:
+            most = max(self.most_bytes // of_block, 1)
+            return (list(blocks[n : n + most]) for n in range(0, len(blocks), most))
         extra = of_single if max(map(len, blocks), default=0) == 1 else of_block
         return grouped_rows(blocks, self.most_bytes // of_row, -(-extra // of_row))
 
@@ -262,8 +266,9 @@ class BlockTables:
             return
         middle = len(piece.columns) // (2 * TILE_KEYS) * TILE_KEYS
         for half in (piece.part(0, middle), piece.part(middle, len(piece.columns))):
-            coverage = self.region.coverage(rows, half.columns)
-            if coverage is not Coverage.EMPTY:
+            if len(half.columns) * len(rows) > _LEAST_ASKED_AGAIN * self._pairs_at_once(rows):
+                yield from self._seen_in_part(rows, half.columns)  # far from a window, only global tokens see keys
+            elif (coverage := self.region.coverage(rows, half.columns)) is not Coverage.EMPTY:
                 yield from [half] if coverage is Coverage.FULL else self._halved(rows, half)
 
     def _table(self, steps: Sequence[tuple[range, list[_Piece]]], begins: bool = True, ends: bool = True) -> Tables:

@@ -41,7 +41,14 @@ def step_bytes(region: Region) -> StepBytes | None:
     of_row = _row_bytes(cases)
     n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + 1  # each takes as much as a row
     n_cuts = len(region.keys) - 1
+    if _are_rows_alike(cases):
+        return StepBytes(0, *[(1 + n_segments + n_cuts) * of_row] * 2)
     return StepBytes(of_row, (n_segments + n_cuts) * of_row, n_segments * of_row + n_cuts * SPAN_BYTES)
+
+
+def _are_rows_alike(cases: Cases) -> bool:
+    """Whether the mask has nothing but blocks, so that one row of each answers for all."""
+    return cases.inside.hides_nothing and cases.outside is None
 
 
 def _row_bytes(cases: Cases) -> int:
@@ -50,13 +57,14 @@ def _row_bytes(cases: Cases) -> int:
 
 def tables_of_steps(
     region: Region, sizes: Sequence[int], blocks: Sequence[range], most_keys: int, most_bytes: int
-) -> Iterator[Tables] | None:
+) -> Iterator[Tables | range] | None:
     """Return the tables of what blocks of rows see, each with at most `most_bytes` of bounds.
 
+    A block that sees more than `most_keys` keys, such as one with a global token, is given as its range of rows.
+
     Returns None if the mask has neither blocks nor several spans, or there are no useful `layers_of`. The same if the
-    rows of a block may differ in their blocks of the mask or in what the task owns, see more than `most_keys` keys or
-    need too many bytes, or if the runs of keys are not the chunks, whose sizes are `sizes`, or are not in the
-    order of their tokens.
+    rows of a block may differ in their blocks of the mask or in what the task owns, or need too many bytes, or if the
+    runs of keys are not the chunks, whose sizes are `sizes`, or are not in the order of their tokens.
     """
     cases = layered_cases(region)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
@@ -68,7 +76,7 @@ def tables_of_steps(
     step = cases.blocks.query_step
     if ((step or region.foreign) and np.any(np.diff(runs))) or (step and np.any(np.diff(tokens // step))):
         return None
-    heights = ends[:, 1] - ends[:, 0]
+    heights = np.ones(len(ends), np.int64) if _are_rows_alike(cases) else ends[:, 1] - ends[:, 0]  # that are asked
     if n_layers(cases) > FEW_LAYERS and _row_bytes(cases) * heights.sum() > _MOST_TABLES * most_bytes:
         return None
     places = np.cumsum(heights) - heights
@@ -81,9 +89,12 @@ def tables_of_steps(
     some, every = hulls_of(spans, places)
     pieces = _pieces(region, runs[:, 0], _met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some), every)
     n_bytes = 2 * np.int32().itemsize * heights * np.bincount(pieces.block[pieces.is_bounded], minlength=len(blocks))
-    if np.bincount(pieces.block, pieces.last - pieces.first).max(initial=0) > most_keys or n_bytes.max() > most_bytes:
+    if n_bytes.max() > most_bytes:
         return None
-    return map(_Seen(region, ends, places, spans, pieces).table, groups_up_to(n_bytes, most_bytes))
+    is_long = np.bincount(pieces.block, pieces.last - pieces.first, len(blocks)) > most_keys
+    n_bytes[is_long] = most_bytes + 1  # so that it is alone
+    seen, groups = _Seen(region, ends, places, spans, pieces), groups_up_to(n_bytes, most_bytes)
+    return (blocks[some.start] if is_long[some.start] else seen.table(some) for some in groups)
 
 
 class _Pieces(NamedTuple):
