@@ -199,7 +199,7 @@ def test_the_least_works_where_fewer_tasks_would_not_hold_more() -> None:
 def test_a_machine_of_many_threads_is_planned_for_with_few_candidates(in_flight: int) -> None:
     problem = cqs.plan(*[(32, 100_000, 128)] * 3, dtype="float16").problem
     settings = budget._fewer(Setting(threads=192, in_flight=in_flight))
-    families = [family for own in settings for group in budget._groups(problem, "tiles", own) for family in group]
+    families = [family for own in settings for group in budget._groups(problem, "tiles", own, None) for family in group]
     assert len({family.at(1).setting.threads for family in families}) == 9  # 192, 128, 64, ... 1
     assert any(family.at(1).setting.threads == 192 for family in families)
 

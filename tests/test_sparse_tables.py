@@ -50,3 +50,13 @@ def test_global_tokens_are_exact_in_several_tables(mask: Mask, monkeypatch: pyte
     out, lse = cqs.attention(*qkv, mask=mask, return_lse=True)
     assert_exact(out, *qkv, lse=lse, mask=mask)
     assert_exact_gradients(cqs.attention_backward(dout, *qkv, out, lse, mask=mask), dout, *qkv, mask=mask)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_array_code_asks_only_about_the_runs_of_keys_in_reach(step: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys, rows, mask = tuple(range(n, n + 61) for n in range(0, 6400, 100))[::step], range(960, 1024), bigbird(N, N)
+    reach, asked = Blocks.reach, []
+    monkeypatch.setattr(Blocks, "reach", lambda *arguments: asked.append(1) or reach(*arguments))
+    seen = np.concatenate(list(Region((rows,), keys, mask).seen(range(64))))
+    np.testing.assert_array_equal(seen, np.flatnonzero(mask.block(rows, range(6400))[0, np.concatenate(keys)]))
+    assert len(asked) == 4

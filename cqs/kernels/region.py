@@ -33,6 +33,8 @@ from cqs.types import Array, Booleans, Integers, Namespace
 __all__ = ["Region"]
 
 _MOST_KEPT = 512  # hidden rectangles that are cached, and runs of columns
+_FEW_RUNS = 8  # of keys, that the mask is asked about one by one
+_EDGES_OF_A_RUN = 2  # with more, rows see most runs of keys
 
 
 class _Caches(NamedTuple):
@@ -144,7 +146,8 @@ class Region(Axes):
             yield from self._columns_of(runs[0][0])
             return
         is_masked = self.hides_from(rows)
-        for j, (keys, end) in enumerate(zip(self.keys, self._key_ends, strict=True)):
+        for j in self._keys_in_reach(runs[0][2]) if len(runs) == 1 else range(len(self.keys)):
+            keys, end = self.keys[j], self._key_ends[j]
             first = end - len(keys)
             query_runs = [queries for i, _, queries in runs if (i, j) not in self.foreign]
             if query_runs and not is_masked:
@@ -153,6 +156,17 @@ class Region(Axes):
                 reach = self.mask.reach if may_evaluate else self.mask.may_reach
                 reached = merged([part for queries in query_runs for part in reach(queries, keys)], MOST_GAP)
                 yield from (range(first + part.start - keys.start, first + part.stop - keys.start) for part in reached)
+
+    def _keys_in_reach(self, queries: range) -> Sequence[int]:
+        """Return the runs of keys that queries may see. If these see few blocks, one question rules most runs out."""
+        mask, n_runs = self.mask, len(self.keys)
+        has_blocks = n_runs > _FEW_RUNS and mask.query_step and mask.has_edges and mask.is_shared
+        if not has_blocks or mask.n_edges * -(-len(queries) // mask.query_step) > _EDGES_OF_A_RUN * n_runs:
+            return range(n_runs)
+        (starts, sizes), reached = self.key_starts, mask.reach(queries, self.key_hull)
+        n_ended = np.searchsorted([part.stop for part in reached], starts, side="right")
+        n_begun = np.searchsorted([part.start for part in reached], starts + sizes)
+        return np.flatnonzero(n_ended < n_begun).tolist()
 
     def hidden(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:
         """Yield the rectangles of a block of scores in which something is hidden, and what is hidden there.

@@ -29,7 +29,7 @@ def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
     return tuple(union)
 
 
-def at_most(n_runs: int, parts: Iterable[range], most_gap: int = MOST_GAP) -> tuple[range, ...]:
+def at_most(n_runs: int, parts: Iterable[range], most_gap: int) -> tuple[range, ...]:
     """Return at most `n_runs` runs around some ranges. Gaps up to `most_gap` are closed, and then the smallest others.
 
     >>> at_most(2, [range(0, 1), range(50, 51), range(55, 56)], most_gap=0)

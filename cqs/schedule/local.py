@@ -17,7 +17,7 @@ import numpy as np
 from cqs.caching import lazy_property
 from cqs.errors import OptionError
 from cqs.masks.algebra import outline_of
-from cqs.masks.runs import at_most
+from cqs.masks.runs import MOST_GAP, at_most
 from cqs.problem import AttentionProblem
 from cqs.schedule.layout import Layout
 from cqs.schedule.plan import Plan
@@ -54,7 +54,7 @@ class Reach:
         n_keys, n_runs = np.zeros((2, n_groups), np.int64)
         for g in reversed(range(n_groups)):  # usually, the last see most
             reached = problem.mask.may_reach(_queries(problem, g, n_groups), range(problem.n_keys))
-            runs = at_most(_MOST_RUNS, reached)
+            runs = at_most(_MOST_RUNS, reached, MOST_GAP)
             n_keys[g], n_runs[g] = sum(map(len, runs)), len(runs)
             most_keys -= n_keys[g]
             is_scattered = len(reached) > _MANY_RUNS and n_keys[g] > _LARGE_SHARE * problem.n_keys
@@ -109,7 +109,7 @@ class LocalCut:
         p, (g, n, count) = self.reach.problem, self._place(i)
         rows = _queries(p, g, self.n_groups)
         share = group(n, count, int(self.reach.n_keys[g])).tokens
-        runs = at_most(_MOST_RUNS, p.mask.may_reach(rows, range(p.n_keys)))
+        runs = at_most(_MOST_RUNS, p.mask.may_reach(rows, range(p.n_keys)), MOST_GAP)
         keys = (Group(n, x.start, x.stop) for x in _taken(runs, share))
         yield Strip(Group(g, rows.start, rows.stop), tuple(keys))
 
