@@ -95,9 +95,17 @@ def test_each_head_reads_its_own_pages() -> None:
     assert plan.traffic.read <= 1.05 * mask.layout.sum() * 64 * 1024
 
 
+@pytest.mark.parametrize(("n_heads", "n_keys"), [(1, 2048), (32, S)])
+def test_short_heads_are_not_asked_one_by_one(n_heads: int, n_keys: int) -> None:
+    mask = random_blocks((64, n_heads, 1, n_keys // 64), 0.3, 64)
+    inputs = staged((64, n_heads, 1, 128), *[(64, 1, n_keys, 128)] * 2)
+    assert cqs.plan(*inputs, mask=mask, memory="64 MiB").grain.gap is None
+
+
 def test_traffic_is_exact_if_the_last_block_has_fewer_heads() -> None:
-    plan = cqs.plan(*staged((7, 2, 64), *[(7, S, 64)] * 2), mask=random_blocks((7, 1, 256), 0.1, 64), memory="9 MiB")
+    plan = cqs.plan(*staged((7, 2, 128), *[(7, S, 128)] * 2), mask=random_blocks((7, 1, 256), 0.1, 64), memory="9 MiB")
     plan = replace(plan, grain=replace(plan.grain, kv_heads=3))
+    assert plan.n_different == 3
     assert plan.traffic.read == sum(read.n_bytes for read in plan.reads())
 
 

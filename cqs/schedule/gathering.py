@@ -31,7 +31,9 @@ __all__ = [
 
 _GAP_BYTES = 32 << 10  # of one head's keys, which are read in the time that another slice takes
 _KEYS_OF_A_RUN = 16  # that a step may hold for each run of a task, so that its objects take a small part of the memory
-_LEAST_GAPS = 8  # that the keys of a head are as long as, if it is worth asking its own mask
+_LEAST_GAPS = 32  # length of a head, in gaps, from which reading it takes much longer than asking its own mask
+_FEW_QUERIES = 256  # with fewer, only reading takes time, and what it saves must pay for more tasks
+_MASKS_OF_A_TASK = 8  # that are asked in the time that another task takes
 
 
 def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
@@ -42,7 +44,9 @@ def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
     if rules.is_shared:
         is_worth = not rules.hides_nothing and (bool(rules.arrays) or not rules.has_spans)
     else:
-        is_worth = problem.n_keys >= _LEAST_GAPS * gap
+        n_masks = rules.lead[-1] // problem.n_kv_heads  # of a key head
+        times = max(n_masks, _MASKS_OF_A_TASK) if problem.n_queries < _FEW_QUERIES else 1
+        is_worth = problem.n_keys >= times * _LEAST_GAPS * gap
     within_a_chunk = setting.key_chunk[-1] - 1 if setting.key_chunk else 0  # such a gap is read anyway
     return max(gap, within_a_chunk) if is_worth else None
 

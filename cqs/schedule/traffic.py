@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import prod
+from typing import NamedTuple
 
 from cqs.masks import Mask
 from cqs.masks.algebra import outline_of
@@ -23,8 +24,7 @@ _PAIRS_FOR_A_ROW, _FEW_ROWS_ASKED, _MOST_ROWS_ASKED = 1 << 22, 64, 512
 _SAMPLED_TASKS = 64  # whose scattered keys are looked up
 
 
-@dataclass(frozen=True, slots=True)
-class TaskReads:
+class TaskReads(NamedTuple):
     """What tasks read and return, in tokens of each head unless stated otherwise; means, if heads differ.
 
     Parameters
@@ -76,7 +76,8 @@ class Traffic:
 
 def counted_reads(tasks: Iterable[Task], strategy: str, workers: int, grain: Grain) -> TaskReads:
     """Count what W tasks read, without reuse between them. Of more or fewer tasks, take the mean over the heads."""
-    sums, n_heads = [0] * 5, 0
+    sums: list[float] = [0] * len(TaskReads._fields)
+    n_heads = 0
     for task in tasks:
         n = 1 if task.heads is None else prod(task.heads.shape)
         sums = [total + n * x for total, x in zip(sums, _reads_of(task, strategy, grain), strict=True)]
@@ -84,16 +85,16 @@ def counted_reads(tasks: Iterable[Task], strategy: str, workers: int, grain: Gra
     return TaskReads(*(total * workers / max(n_heads, 1) for total in sums))
 
 
-def _reads_of(task: Task, strategy: str, grain: Grain) -> tuple[int, int, int, int, int]:
-    """Return the fields of `TaskReads` for a task. Keys that are streamed are read again for each strip."""
+def _reads_of(task: Task, strategy: str, grain: Grain) -> TaskReads:
+    """Count what a task reads. Keys that are streamed are read again for each strip."""
     strips, groups = task.strips, task.key_groups
     queries = sum(len(strip.query) for strip in strips)
     passed = sum(len(key) for key in groups if key.index != task.index) if strategy == "ring" else 0
     if grain.keys is None:
-        return queries, sum(map(len, groups)), passed, len(task.bundles), len(strips) + 2 * len(groups)
+        return TaskReads(queries, sum(map(len, groups)), passed, len(task.bundles), len(strips) + 2 * len(groups))
     sizes = [len(key) for strip in strips for key in strip.keys]
     calls = sum(n_steps(strip, grain) * _cuts(len(strip.query), grain.rows) for strip in strips)
-    return queries, sum(sizes), passed, calls, len(strips) + 2 * sum(_cuts(n, grain.keys) for n in sizes)
+    return TaskReads(queries, sum(sizes), passed, calls, len(strips) + 2 * sum(_cuts(n, grain.keys) for n in sizes))
 
 
 def traffic(problem: AttentionProblem, reads: TaskReads, setting: Setting, result_dtype: str) -> Traffic:
