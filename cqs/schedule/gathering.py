@@ -31,9 +31,9 @@ __all__ = [
 
 _GAP_BYTES = 32 << 10  # of one head's keys, which are read in the time that another slice takes
 _KEYS_OF_A_RUN = 16  # that a step may hold for each run of a task, so that its objects take a small part of the memory
-_LEAST_GAPS = 32  # length of a head, in gaps, from which reading it takes much longer than asking its own mask
+_LEAST_GAPS = 64  # length of a head, in gaps, from which reading it takes much longer than asking its own mask
 _FEW_QUERIES = 256  # with fewer, only reading takes time, and what it saves must pay for more tasks
-_MASKS_OF_A_TASK = 8  # that are asked in the time that another task takes
+_MASKS_OF_A_TASK = 4  # that are asked in the time that another task takes
 
 
 def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
