@@ -10,6 +10,7 @@ import pytest
 from budgets import Call, measured
 from hypothesis import given
 from hypothesis import strategies as st
+from test_disk_counters import CountingInput
 
 import cqs
 from cqs.errors import OptionError
@@ -22,7 +23,6 @@ from cqs.schedule.gathering import n_steps, runs_of_a_step, steps_of
 from cqs.schedule.traffic import counted_reads
 from cqs.sources import ShapeInput
 from cqs.testing import assert_exact
-from tests.test_disk_counters import CountingInput
 
 T, S = 48, 16384
 SHAPES = (2, 4, T, 128), (2, 2, S, 128), (2, 2, S, 8)
