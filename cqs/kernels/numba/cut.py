@@ -29,6 +29,7 @@ _WEIGHING = 50  # cost of turning a product into a weight, in multiplications
 _MOST_KEYS = 1 << 22  # keys of a piece, which are counted in float32
 _TABLES_A_THREAD = 8  # approximate number of tables per thread, for masks that are evaluated pair by pair
 _MANY_HEADS = 3  # sets of heads that are computed together, from which it pays to share their tables
+_BLOCKS_OF_A_WINDOW = 4  # of rows, if an array or a function hides more within the window
 _SMALL_ROWS = 16  # rows of strips that may share a block: at most a full vector
 _SMALL_SPLIT_ROWS = 160  # the same with AMX, where each block has to split its keys again
 _SIMPLE = (NoMask, Causal, SlidingWindow, KeyLengths)  # masks that need little analysis
@@ -80,6 +81,9 @@ class CallCut:
         """The blocks that the rows are cut into."""
         region, small = self.variation.common, _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
         masked = most_rows(region, self.block.rows, self.block.table_bytes)
+        mask, n_kv_heads = self.variation.tabled.mask, self.shape.batch * self.shape.kv_heads
+        if not mask.has_edges and mask.is_shared and n_kv_heads >= _MANY_HEADS:  # a block computes all that it reaches
+            masked = int(min(masked, max(mask.most_seen / _BLOCKS_OF_A_WINDOW, PANEL)))
         return row_blocks(region, self.block.rows, masked, small, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
