@@ -98,8 +98,8 @@ def attention(
         Number of tasks, W, that the tokens are cut into. The result is the same for every W, up to rounding. W may
         exceed T, but with more than about T/256 tasks the call gets slower. The default is usually 1, and all threads
         share that task. Runs of minutes usually get 31 or more. If there are few queries and many keys, each CPU may
-        get a task of its own. With `memory`, `devices` or an executor, W is chosen to suit them, and there may be W
-        tasks for each of several blocks of heads.
+        get a task of its own. Large calls with 16 bits, files or `out` may get more, which saves memory. With `memory`,
+        `devices` or an executor, W is chosen to suit them. There may be W tasks for each of several blocks of heads.
     memory : int or str, optional
         Maximum memory that the call may hold beyond the caller's arrays, in bytes or as text such as "256 MiB". This
         includes inputs read from disk, partial results, temporary blocks of the kernel, and the output unless `out` is
@@ -154,7 +154,8 @@ def attention(
         How the scores are divided into tasks. "cqs" uses a cyclic quorum set and requires T = S. "tiles" uses a grid;
         with `memory`, a block of queries then stays in memory while keys are streamed. "auto" takes "cqs" if T = S,
         else "tiles". If `workers` is not given, it may take "tiles" for T = S as well: with `memory` if that is
-        predicted to be faster, and with `job`. "ring" and "tree" are provided for comparison, without `memory`.
+        predicted to be faster, with `job`, and to save memory in a large call. "ring" and "tree" are provided for
+        comparison, without `memory`.
     return_lse : bool
         Whether to return the log-sum-exp of the scores as well.
     out : array or path, `(*B, H, T, E)`, optional
@@ -203,8 +204,8 @@ def attention(
     *Cost.* 2 T S (D + E) floating-point operations per head, half of that if causal. Besides the output, there are up
     to two results for each task that runs, of about T E / sqrt(W) numbers per head. Small tasks run one per thread,
     large ones fewer at a time. Each thread holds at most 16 MiB of temporary blocks, or more if `softcap`, `bias` or
-    `score_mod` change the scores. Output in float16 or bfloat16 needs a float32 accumulator. `cqs.plan` predicts the
-    total. With `memory`, the total stays within that limit, or the call is refused.
+    `score_mod` change the scores. Output in float16 or bfloat16 needs float32 sums for incomplete rows. `cqs.plan`
+    predicts the total. With `memory`, the total stays within that limit, or the call is refused.
 
     *Numerics.* Scores and sums are float32, or float64 for float64 inputs. NaN and infinity in the inputs propagate as
     in the formula: a NaN in a query affects its own row, a NaN in a key affects every row that sees the key, and a

@@ -225,8 +225,8 @@ def test_calls_for_files_have_blocks_for_all_threads(threads: int, memory: str |
     x = ones(1, 1 << 20)
     setting = Setting("numba", threads, in_flight=1, is_staged=True, output="written", keeps_lse=False)
     plan = Scheduler(memory=memory, setting=setting).plan(AttentionProblem.of(x, x, x))
-    keys = cqs.kernels.KeyChunk(*[ones(1, plan._sizes.call_keys)] * 2)
-    n_blocks = len(_Call.of(ones(1, plan._sizes.call_rows), [keys], 1.0, None, plan.grain.block_bytes).cut.blocks)
+    keys = cqs.kernels.KeyChunk(*[ones(1, plan.sizes.call_keys)] * 2)
+    n_blocks = len(_Call.of(ones(1, plan.sizes.call_rows), [keys], 1.0, None, plan.grain.block_bytes).cut.blocks)
     assert n_blocks > 0.85 * threads * -(-n_blocks // threads)
 
 

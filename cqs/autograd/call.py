@@ -4,9 +4,11 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from copy import deepcopy
 from functools import partial
+from inspect import unwrap
 from typing import Any, Literal, Never, Unpack, overload
 
 import cqs.api
+from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
@@ -21,7 +23,7 @@ from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
 
-__all__ = ["attention"]
+__all__ = ["attention", "attention_by_tokens"]
 
 
 class _Options(SharedOptions, total=False):
@@ -124,6 +126,28 @@ def attention(
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
     """
     refuse_unknown(attention, unknown, "cqs.autograd.")
+    return _attention(
+        q, k, v, workers=workers, memory=memory, mask=mask, is_causal=is_causal, scale=scale, softcap=softcap,
+        bias=bias, score_mod=score_mod, sink_logits=sink_logits, engine=engine, strategy=strategy, dropout_p=dropout_p,
+        seed=seed, return_lse=return_lse,
+    )  # fmt: skip
+
+
+_DEFAULTS: dict[str, Any] = unwrap(attention).__kwdefaults__
+
+
+@partial(untraced, instead=_in_graph)
+def attention_by_tokens(q: Array, k: Array, v: Array, **options: Any) -> Any:
+    """Compute `attention` for a caller who then transposes heads and tokens. The output may have either layout."""
+    return _attention(q, k, v, by_tokens=True, **_DEFAULTS | options)
+
+
+def _attention(
+    q: Array, k: Array, v: Array, *, mask: Mask | Array | None, bias: Array | ALiBi | Relative | None,
+    sink_logits: Array | None, dropout_p: float, seed: int | None, return_lse: bool, by_tokens: bool = False,
+    **keywords: Any,
+) -> Array | tuple[Array, Array]:  # fmt: skip
+    scale, softcap, score_mod, memory = (keywords[name] for name in ("scale", "softcap", "score_mod", "memory"))
     _check_differentiable(q, k, v, sink_logits, scale, softcap, score_mod)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     from cqs.autograd.captured import prepared  # these need PyTorch
@@ -133,21 +157,20 @@ def attention(
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
-    keywords: dict[str, Any] = {
-        "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
-        "engine": engine, "strategy": strategy, "score_mod": score_mod,
-    }  # fmt: skip
+    keywords |= {"scale": scale, "softcap": softcap}
+    by_tokens = by_tokens and is_better_by_tokens(q, v, memory)
     # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
     is_plain = dropout_p == 0 and score_mod is None and memory is None
     if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask):
+        out = empty_by_tokens(q, v, q.dtype) if by_tokens else None
         return cqs.api.attention(
-            q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, **keywords
+            q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, out=out, **keywords
         )
     problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated
     if score_mod is not None:  # here, where gradients are on
         with hidden_from_checkpoints():
-            keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(engine, q))
-    options = Options(keywords, isinstance(bias, Relative), uses)
+            keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(keywords["engine"], q))
+    options = Options(keywords, isinstance(bias, Relative), uses, by_tokens=by_tokens)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)

@@ -57,6 +57,8 @@ class Options:
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
     asks_sinks, asks_bias : bool
         Whether a pass for gradients computes those of the sink logits, and of the bias.
+    by_tokens : bool
+        Whether the output has the layout of `cqs.autograd.layout`.
     """
 
     keywords: dict[str, Any]
@@ -66,6 +68,7 @@ class Options:
     answers: dict[str, str] = field(default_factory=dict)
     asks_sinks: bool = False
     asks_bias: bool = False
+    by_tokens: bool = False
 
     def asking(self, asked: "Inputs | Direction") -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
@@ -167,7 +170,7 @@ class Attention(_Function):
         The third result is the output before it was rounded to 16 bits, or None. Only results can be saved.
         """
         (x,) = _grouped(arguments, Inputs)
-        out, lse = forward(x.q, x.k, x.v, *options.of_pass(x))
+        out, lse = forward(x.q, x.k, x.v, *options.of_pass(x), by_tokens=options.by_tokens)
         options.answers.update(answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v))
         if options.uses is not None:
             options.uses.settle()

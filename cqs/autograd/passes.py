@@ -7,6 +7,7 @@ from typing import Any
 
 import cqs.api
 import cqs.tangents
+from cqs.autograd.layout import empty_by_tokens
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import hidden_from_checkpoints
@@ -50,13 +51,18 @@ class Changing:
         return {"mask": mask, "sink_logits": sinks, "bias": Relative(bias) if self.is_relative else bias}
 
 
-def forward(q: Array, k: Array, v: Array, changing: Changing, options: dict[str, Any]) -> tuple[Array, Array]:
+def forward(
+    q: Array, k: Array, v: Array, changing: Changing, options: dict[str, Any], by_tokens: bool = False
+) -> tuple[Array, Array]:
     """Return output and log-sum-exp. For 16-bit tensors both are float32, as the backward pass needs them."""
     import torch
 
     q, k, v = (x.detach() for x in (q, k, v))
     is_narrow, shape = q.dtype in (torch.float16, torch.bfloat16), (*q.shape[:-1], v.shape[-1])
-    wide = torch.empty(shape, dtype=torch.float32, device=q.device) if is_narrow else None
+    if by_tokens:
+        wide = empty_by_tokens(q, v, torch.float32 if is_narrow else q.dtype)
+    else:
+        wide = torch.empty(shape, dtype=torch.float32, device=q.device) if is_narrow else None
     out_and_lse: tuple[Array, Array] = cqs.api.attention(
         q, k, v, **options, **changing.options(), out=wide, return_lse=True
     )

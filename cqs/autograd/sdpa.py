@@ -4,7 +4,7 @@ from concurrent.futures import Executor
 from math import lcm
 from typing import Any, Never, cast
 
-from cqs.autograd.call import attention
+from cqs.autograd.call import attention, attention_by_tokens
 from cqs.broadcasting import broadcasts
 from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
@@ -79,11 +79,12 @@ def scaled_dot_product_attention(
     true_or_false("enable_gqa", enable_gqa, "True lets query heads share keys")
     dropout_p = 0.0 if dropout_p is False else dropout_p  # as from `self.training and self.p`
     q, k, v = _broadcast(query, key, value, enable_gqa)
-    out = attention(
+    by_tokens = query.ndim == q.ndim == 4 and query.stride(1) < query.stride(2)
+    out = (attention_by_tokens if by_tokens else attention)(
         q, k, v, **_hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2])), scale=scale, dropout_p=dropout_p,
         workers=workers, memory=memory, engine=engine, strategy=strategy,
     )  # fmt: skip
-    if query.ndim == out.ndim == 4 and query.stride(1) < query.stride(2):
+    if by_tokens:
         return out.transpose(1, 2).contiguous().transpose(1, 2)  # as by PyTorch's kernels, so that callers may `view`
     return out if max(x.ndim for x in (query, key, value)) > 2 else out[0]
 

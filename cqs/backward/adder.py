@@ -22,6 +22,8 @@ __all__ = ["GradientAdder"]
 class GradientAdder:
     """Sums the results of a plan's tasks. They may arrive in any order, and are added in the order of the tasks.
 
+    Tasks come block by block of heads. Gradients of 16 bits are rounded after each, so only one has sums in float32.
+
     Parameters
     ----------
     plan : Plan
@@ -31,16 +33,19 @@ class GradientAdder:
     bias : array or Relative, optional
         The bias, if its gradient is requested.
     into : Gradients, optional
-        Arrays of the accumulator dtype that become the result. They are cleared when the first task is added.
+        Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
     """
 
     def __init__(
         self, plan: Plan, like: Array, bias: Array | Relative | None = None, into: Gradients | None = None
     ) -> None:
-        self._plan, self._xp, self._into = plan, namespace_of(like=like), into
+        self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(self._xp.zeros, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
-        self._sums: Gradients | None = None  # until the first result is added
+        self._empty = partial(self._xp.empty, dtype=dtype_of(self._xp, p.dtype), device=like.device)
+        self._is_rounded = into is None and p.dtype != p.accumulator_dtype
+        self._gradients = into  # or None until they are needed
+        self._sums: Gradients | None = None  # of the block of heads that is being added
         self._bias, self._shape = numbers_of(bias), None if bias is None else BiasShape.of(bias, p)
         self._dbias: Array = None  # until the first result is added
         self.captured: list[Array | None] = []  # gradients of tensors that a `score_mod` captures
@@ -67,55 +72,68 @@ class GradientAdder:
         """
         self._results.check_complete()
         with plain_arithmetic():  # a gradient may overflow 16 bits
-            sums = self._totals()
-            gradients = Gradients(*map(self._rounded, sums)) if self._into is None else sums
+            gradients = self._of_heads(None)
             if self._bias is None:
                 return gradients
             dbias = self._xp.reshape(self._dbias, tuple(self._bias.shape))
             return GradientsWithBias(*gradients, self._xp.astype(dbias, self._bias.dtype, copy=False))
 
-    def _totals(self) -> Gradients:
-        """Return the sums, which are allocated when they are first needed."""
-        if self._sums is None:
-            for given in self._into or ():
-                given[...] = 0
-            self._sums = self._into or Gradients(*map(self._zeros, self._plan.problem.input_shapes.values()))
-        return self._sums
-
-    def _rounded(self, sums: Array) -> Array:
-        """Return sums in the dtype of the inputs."""
-        dtype = dtype_of(self._xp, self._plan.problem.dtype)
-        if sums.dtype != dtype and isinstance(sums, np.ndarray):
-            gradient = np.empty(sums.shape, dtype)
-            if not KERNELS[self._plan.setting.kernel].round_into(gradient, sums):
-                gradient[...] = sums
-            return gradient
-        return self._xp.astype(sums, dtype, copy=False)
+    def _of_heads(self, heads: HeadBlock | None) -> Gradients:
+        """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""
+        if self._gradients is None:
+            self._gradients = Gradients(*map(self._empty, self._plan.problem.input_shapes.values()))
+        if heads is None:
+            return self._gradients
+        dq, dk, dv = self._gradients
+        return Gradients(dq[(*heads.of_queries, ...)], dk[(*heads.of_keys, ...)], dv[(*heads.of_keys, ...)])
 
     def _sum(self, result: GradientResult) -> None:
-        parts = [*result.queries, *(x for chunk in result.keys for x in chunk)]
-        whole = [(shape, self._plan.problem.accumulator_dtype) for shape in self._plan.problem.input_shapes.values()]
-        may_adopt = len(self._plan) == 1 and self._into is None
-        if may_adopt and [(x.shape, dtype_name(x)) for x in parts] == whole and all(map(can_adopt, parts)):
-            self._sums = Gradients(*parts)  # saves a pass, and the memory of the sums
-        else:
+        heads, whole = result.task.heads, self._whole_heads(result)
+        if whole is None:
             self._sum_rows(result)
+        elif heads is None and self._gradients is None and not self._is_rounded and all(map(can_adopt, whole)):
+            self._gradients = whole  # saves a pass, and the memory of a copy
+        else:
+            self._write(heads, whole)
         if result.captured:
             self.captured = added(self.captured, result.captured)
         if self._shape is not None:
             self._sum_bias(self._shape, result)
 
+    def _whole_heads(self, result: GradientResult) -> Gradients | None:
+        """Return the arrays of a result if they are the complete gradients of its heads."""
+        p, parts = self._plan.problem, [*result.queries, *(x for chunk in result.keys for x in chunk)]
+        due = [(shape[-2], p.accumulator_dtype) for shape in p.input_shapes.values()]
+        is_whole = self._plan.workers == 1 and [(x.shape[-2], dtype_name(x)) for x in parts] == due
+        return Gradients(*parts) if is_whole else None
+
     def _sum_rows(self, result: GradientResult) -> None:
-        sums = self._totals()
-        heads: HeadBlock | None = result.task.heads
-        of_queries = (...,) if heads is None else heads.of_queries
-        of_keys = (...,) if heads is None else heads.of_keys
-        for strip, dq in zip(result.task.strips, result.queries, strict=True):
-            sums.dq[(*of_queries, slice(strip.query.start, strip.query.stop), slice(None))] += dq
-        for group, (dk, dv) in zip(result.task.key_groups, result.keys, strict=True):
-            rows = slice(group.start, group.stop)
-            sums.dk[(*of_keys, rows, slice(None))] += dk
-            sums.dv[(*of_keys, rows, slice(None))] += dv
+        task = result.task
+        sums = self._sums = self._sums or self._new_sums(task.heads)
+        for strip, dq in zip(task.strips, result.queries, strict=True):
+            sums.dq[..., strip.query.start : strip.query.stop, :] += dq
+        for group, (dk, dv) in zip(task.key_groups, result.keys, strict=True):
+            sums.dk[..., group.start : group.stop, :] += dk
+            sums.dv[..., group.start : group.stop, :] += dv
+        if (task.index + 1) % self._plan.workers == 0:
+            self._sums = None
+            if self._is_rounded:
+                self._write(task.heads, sums)
+
+    def _new_sums(self, heads: HeadBlock | None) -> Gradients:
+        gradients = self._of_heads(heads)
+        if self._is_rounded:
+            return Gradients(*(self._zeros(x.shape) for x in gradients))
+        for x in gradients:
+            x[...] = 0
+        return gradients
+
+    def _write(self, heads: HeadBlock | None, sums: Gradients) -> None:
+        """Copy complete sums to the gradients, which rounds them if those have 16 bits."""
+        round_into = KERNELS[self._plan.setting.kernel].round_into
+        for gradient, x in zip(self._of_heads(heads), sums, strict=True):
+            if not (self._is_rounded and isinstance(x, np.ndarray) and round_into(gradient, x)):
+                gradient[...] = x
 
     def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
         is_whole = len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole

@@ -16,6 +16,7 @@ from cqs.schedule.block_sizes import (
     shared_table_bytes,
 )
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.lean import holds_copies
 from cqs.schedule.scratch import UNIT_BYTES, backward_bytes, mask_bytes
 from cqs.schedule.stacks import BlockSizes
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
@@ -69,7 +70,7 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def gradient_bytes(self) -> int:
-        """Bytes of new gradients: the sums, and their copies in the dtype of the inputs if that is a different one."""
+        """Bytes of new gradients: in the dtype of the inputs, with the sums of some heads if those are wider."""
         return self._sums_bytes(of_inputs=self.setting.output == "new")
 
     def seconds(self, flops: float) -> float:
@@ -102,6 +103,15 @@ class BackwardCandidate(GradientCandidate):
         n_bytes = threads * p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
         are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
         return self.setting.output == "new" and not (self.is_staged or are_many)
+
+    @property
+    def copied_bytes(self) -> int:
+        """The sums of a task and what it reads, unless such sums can be returned as they are."""
+        p = self.problem
+        if not (self.is_staged or holds_copies(p, self.setting)):
+            return 0
+        n_numbers = p.input_bytes(self.sizes.query_rows, self.sizes.key_tokens) // p.itemsize
+        return n_numbers * (DTYPES[p.accumulator_dtype].itemsize + p.itemsize * self.is_staged)
 
     @property
     def remedy(self) -> str:

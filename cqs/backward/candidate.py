@@ -7,7 +7,7 @@ from math import prod
 
 from cqs.backward.bias import BiasShape
 from cqs.problem import DTYPES, AttentionProblem
-from cqs.schedule import Plan, Scheduler
+from cqs.schedule import Grain, Plan, Scheduler
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import largest_block
 from cqs.schedule.sizes import TaskSizes
@@ -47,11 +47,14 @@ class GradientCandidate(PassCandidate):
         return 3 * numbers * 4
 
     def _sums_bytes(self, *, of_inputs: bool) -> int:
-        """Return the bytes of the gradient of the bias, and of those of q, k and v if asked, with rounded copies."""
+        """Return the bytes of the gradient of the bias, and of those of q, k and v if asked, with their sums."""
         p, a = self.problem, DTYPES[self.problem.accumulator_dtype].itemsize
-        arrays = [(shape, p.itemsize) for shape in p.input_shapes.values() if of_inputs]
-        arrays += [] if self.bias is None else [(self.bias.whole, self.bias.itemsize)]
-        return sum(prod(shape) * (a if itemsize == a else a + itemsize) for shape, itemsize in arrays)
+        n_bytes = p.input_bytes(p.n_queries, p.n_keys) * of_inputs
+        if p.itemsize != a and n_bytes:  # see `GradientAdder`
+            n_bytes += n_bytes // prod(largest_block(p, Grain())) * prod(largest_block(p, self.grain)) * a // p.itemsize
+        if self.bias is not None:
+            n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
+        return n_bytes
 
     def _bias_numbers(self, call: CallShape, sizes: TaskSizes) -> tuple[int, int]:
         """Bound the numbers for the gradient of the bias: in the result of a task, and in the buffers of a thread."""

@@ -48,8 +48,7 @@ class LoadSummary:
 def summarize(plan: Plan) -> LoadSummary:
     """Summarize the tasks of the first block of heads, or an evenly spaced sample of them if there are too many.
 
-    All blocks of heads are divided in the same way, and none is larger than the first. If their masks differ, so do
-    their loads, and the tasks of all blocks are summarized.
+    No block of heads is larger than the first. If their masks differ, the tasks of all blocks are summarized.
     """
     n_tasks, W, p = len(plan), plan.workers, plan.problem
     a_task = W if plan.strategy in ("cqs", "ring") else 1  # tiles

@@ -6,7 +6,8 @@ from importlib import import_module
 from typing import Any
 
 import cqs.api
-import cqs.autograd
+from cqs.autograd.call import attention_by_tokens
+from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.autograd.sdpa import mask_or_bias
 from cqs.backend.arrays import is_dual, is_tensor
 from cqs.backend.dlpack import in_autocast
@@ -120,9 +121,10 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]
         has_gradients = any(is_dual(x) or (x.requires_grad and torch.is_grad_enabled()) for x in arrays)
         if dropout > 0 or has_gradients or is_traced_by_torch() or is_transformed_by_torch():
-            attend: Callable[..., tuple[Array, Array]] = partial(cqs.autograd.attention, dropout_p=dropout)
+            attend: Callable[..., tuple[Array, Array]] = partial(attention_by_tokens, dropout_p=dropout)
         else:
-            attend = cqs.api.attention
+            by_tokens = is_better_by_tokens(query, value, options.get("memory"))
+            attend = partial(cqs.api.attention, out=empty_by_tokens(query, value, query.dtype) if by_tokens else None)
             query, key, value = (x.detach() for x in (query, key, value))
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}

@@ -95,7 +95,8 @@ class Candidate(Projection):
         return flops / (Rates.typical(self.setting).flops * self.speed)
 
     @property
-    def _sizes(self) -> TaskSizes:
+    def sizes(self) -> TaskSizes:
+        """Upper bounds of the sizes of the tasks."""
         return bounded_sizes(self.problem, self.strategy, self.workers, self.size, self.grain, self.setting)
 
     @property

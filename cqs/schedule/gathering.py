@@ -20,10 +20,10 @@ from cqs.schedule.task import Group, HeadBlock, Strip, Task, Tile, parts_of
 __all__ = [
     "gap_for",
     "gathering_task",
-    "is_scattered",
     "masks_of",
     "most_runs",
     "n_steps",
+    "reads_scattered_keys",
     "runs_of_a_step",
     "runs_seen",
     "steps_of",
@@ -51,7 +51,7 @@ def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
     return max(gap, within_a_chunk) if is_worth else None
 
 
-def is_scattered(mask: Mask, setting: Setting) -> bool:
+def reads_scattered_keys(mask: Mask, setting: Setting) -> bool:
     """Whether a CPU reads the keys, and arrays say which runs of them are seen, as blocks and ranges do."""
     return setting.is_staged and not setting.devices and bool(mask.arrays and outline_of(mask).arrays)
 

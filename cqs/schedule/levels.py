@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from cqs.problem import AttentionProblem
-from cqs.schedule.gathering import is_scattered
+from cqs.schedule.gathering import reads_scattered_keys
 from cqs.schedule.settings import Setting
 
 __all__ = ["LARGEST", "Level", "levels_for"]
@@ -53,7 +53,7 @@ def levels_for(problem: AttentionProblem, strategy: str, setting: Setting) -> li
     """Return the levels to try, the fastest first. If streamed keys are scattered, longer steps are among them."""
     on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
     levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
-    if strategy != "tiles" or not is_scattered(problem.mask, setting):
+    if strategy != "tiles" or not reads_scattered_keys(problem.mask, setting):
         return list(levels)
     return [longer for level in levels for longer in _with_longer_steps(level, problem)]
 

@@ -186,7 +186,8 @@ class LocalPlan(Plan):
         return self.local
 
     @lazy_property
-    def _sizes(self) -> TaskSizes:
+    def sizes(self) -> TaskSizes:
+        """Largest sizes of the tasks."""
         return self.local.sizes
 
     @lazy_property

@@ -264,7 +264,8 @@ class Plan(Projection):
         return task
 
     @lazy_property
-    def _sizes(self) -> TaskSizes:
+    def sizes(self) -> TaskSizes:
+        """Largest sizes of the tasks, or upper bounds if it would take long to count them."""
         if self.n_different <= _MOST_COUNTED and self.grain.gap is None:  # to find scattered keys takes long
             return counted_sizes(map(self.task, range(self.n_different)), self.grain)
         size = len(self.base or ())

@@ -6,7 +6,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
 from cqs.schedule.cost import Rates, Run, scattering_seconds
-from cqs.schedule.gathering import is_scattered
+from cqs.schedule.gathering import reads_scattered_keys
 from cqs.schedule.layout import GridLayout
 from cqs.schedule.memory import Footprint, OpenRows, SlotBytes, footprint, slot_bytes
 from cqs.schedule.settings import RUN_RESULTS, Grain, Setting, n_head_blocks
@@ -29,7 +29,7 @@ class Projection(ABC):
 
     @property
     @abstractmethod
-    def _sizes(self) -> TaskSizes:
+    def sizes(self) -> TaskSizes:
         """Largest sizes of the tasks, or upper bounds of them."""
 
     @property
@@ -40,7 +40,7 @@ class Projection(ABC):
     @property
     def footprint(self) -> Footprint:
         """Peak memory of a run beyond the caller's arrays, in bytes, by purpose."""
-        return footprint(self.problem, self._sizes, self.grain, self.setting, self._open_rows)
+        return footprint(self.problem, self.sizes, self.grain, self.setting, self._open_rows)
 
     @property
     def projected_bytes(self) -> int:
@@ -50,7 +50,7 @@ class Projection(ABC):
     @property
     def slot_bytes(self) -> SlotBytes:
         """With devices, the bytes on each device that are reserved for copies of keys and of queries."""
-        return slot_bytes(self.problem, self._sizes, self.grain, self.setting, self._open_rows)
+        return slot_bytes(self.problem, self.sizes, self.grain, self.setting, self._open_rows)
 
     @property
     def traffic(self) -> Traffic:
@@ -87,8 +87,8 @@ class Projection(ABC):
         p, grain, setting, reads = self.problem, self.grain, self.setting, self._reads
         writes = writes_of_chunk(p, grain, self._groups_written, setting.out_chunk)
         scattering = 0.0
-        if is_scattered(p.mask, setting):
-            call = CallShape.of(p, grain, self._sizes)
+        if reads_scattered_keys(p.mask, setting):
+            call = CallShape.of(p, grain, self.sizes)
             scattering = n_head_blocks(p, grain) * scattering_seconds(p.mask, call, grain.block_bytes, reads)
         return scattering + Run(
             flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,

@@ -14,6 +14,7 @@ from cqs.schedule.budget import Candidate, best_within, cover_size, of_complete_
 from cqs.schedule.call_shape import effort
 from cqs.schedule.cut import Cut
 from cqs.schedule.gathering import gap_for
+from cqs.schedule.lean import lean_plan
 from cqs.schedule.plan import Plan
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
@@ -89,15 +90,16 @@ class Scheduler:
         - for an executor, the smallest that keeps its workers busy. With the strategy "auto", batch entries and heads
           are split first, so there may be more than W tasks;
         - at least 31 if the work takes minutes or results are saved, unless groups would have fewer than 256 tokens;
+        - more, as groups of queries or blocks of heads, if that saves large copies; see `cqs.schedule.lean`;
         - the number that is predicted to be fastest, if there is a memory budget. Arrays in memory are still cut into
           the number of tasks above if that fits the budget.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
         How to cut the score matrix. "cqs" uses a cyclic quorum set, and needs as many queries as keys. "tiles" uses a
         ragged grid; under a budget, groups of queries stay in memory while keys are streamed. "ring" and "tree" cut as
-        ring attention and tree attention do, for comparison. "auto" takes "cqs" where possible, with two exceptions if
+        ring attention and tree attention do, for comparison. "auto" takes "cqs" where possible, with exceptions if
         `workers` is not given: if the plan does not fit a budget, it takes "cqs" or "tiles", whichever is predicted to
         be faster, and if this machine computes and saves results it takes "tiles", whose tasks complete their rows.
-        It cuts only the queries if a mask would leave most of a grid empty.
+        It cuts only the queries if that saves large copies, or a mask would leave most of a grid empty.
     memory : int or str, optional
         Most bytes to hold beyond the caller's arrays, for example "256 MiB".
     setting : Setting, optional
@@ -171,7 +173,7 @@ class Scheduler:
 
     def _usual_plan(self, problem: AttentionProblem, strategies: tuple[str, ...], setting: Setting) -> Plan:
         """Return the plan that is made without a budget."""
-        if self.workers is None and self.strategy == "auto" and setting.executor_workers:
+        if self.is_free and setting.executor_workers:
             workers, grain, *_ = self._spread(problem, head_grains(problem, setting))
         else:
             workers = self.workers or self._default_workers(problem)
@@ -183,7 +185,8 @@ class Scheduler:
             grain = replace(grain, row_groups=workers)
         if self.workers is None and workers > 1:  # the bits of other plans must not depend on the machine
             grain = with_enough_blocks(problem, _sizes(problem, strategy, workers, grain, setting), grain, setting)
-        return _plan(problem, strategy, workers, grain, _for_tasks(problem, strategy, workers, grain, setting))
+        plan = _plan(problem, strategy, workers, grain, _for_tasks(problem, strategy, workers, grain, setting))
+        return lean_plan(plan) if self._may_be_lean else plan
 
     def plan_cut(self, problem: AttentionProblem, cut: Cut) -> Plan:
         """Return the plan for a problem that is already cut, with as many threads as the budget allows.
@@ -226,7 +229,19 @@ class Scheduler:
         """
         setting = self.setting
         is_in_memory = not (setting.is_staged or setting.devices or setting.is_for_gpu)
-        return self.workers is None and self.strategy == "auto" and is_in_memory and not setting.keeps_results
+        return self.is_free and is_in_memory and not setting.keeps_results
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the caller has chosen neither `workers` nor a strategy."""
+        return self.workers is None and self.strategy == "auto"
+
+    @property
+    def _may_be_lean(self) -> bool:
+        """Whether `lean_plan` applies. Executors, jobs and second passes, which have `call_parts`, cut in their way."""
+        setting = self.setting
+        has_own_cut = setting.executor_workers or setting.devices or setting.keeps_results or setting.call_parts
+        return self.is_free and setting.has_own_threads and not has_own_cut
 
     def _completes_rows(self, strategies: tuple[str, ...]) -> bool:
         """Whether each task should complete the rows that it computes.

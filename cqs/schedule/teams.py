@@ -15,7 +15,7 @@ from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
 
-__all__ = ["Stage", "stages", "tasks_in_flight", "with_enough_blocks"]
+__all__ = ["Stage", "keeps_busy", "stages", "tasks_in_flight", "with_enough_blocks"]
 
 _THREAD_FLOPS = 10**10  # least work of each thread of a team in a kernel call, so that they seldom wait for each other
 _PARTS_A_THREAD = 8  # of a kernel call, if its parts cannot be divided evenly
@@ -68,12 +68,16 @@ def tasks_in_flight(problem: AttentionProblem, workers: int, sizes: TaskSizes, g
     n_blocks = (1 if are_apart else call.n_heads) * call.n_queries // MOST_BLOCK_ROWS
 
     def is_busy(team: int) -> bool:
-        is_even = parts > 0 and parts % team == 0
-        return team <= largest and (is_even or team * _PARTS_A_THREAD <= (parts or n_blocks))
+        return team <= largest and (keeps_busy(team, parts) if parts else team * _PARTS_A_THREAD <= n_blocks)
 
     choices = (threads // team for team in range(threads, 1, -1))
     most = next((n for n in choices if _use_all(n, threads) and is_busy(threads // n)), threads)
     return next(stages(max(n_tasks, 1), threads, most, parts)).at_once
+
+
+def keeps_busy(team: int, parts: int) -> bool:
+    """Whether each thread of a team gets equally many of the parts of a kernel call, or else several."""
+    return parts % team == 0 or parts >= team * _PARTS_A_THREAD
 
 
 def with_enough_blocks(problem: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting) -> Grain:

@@ -21,6 +21,7 @@ from cqs.schedule.budget import (
     settings_within,
     worker_choices,
 )
+from cqs.schedule.lean import SMALL_BYTES, fewest_heads
 from cqs.schedule.local import LocalCut, Reach, local_choices
 from cqs.schedule.plan_cache import cached, cached_plan
 from cqs.schedule.teams import tasks_in_flight
@@ -68,12 +69,7 @@ def fastest_within(
         disk than the machine holds.
     """
     memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
-    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
-    setting = replace(
-        scheduler.setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
-        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
-        memory=memory,  # by which engines know that they must not run more tasks
-    )  # fmt: skip
+    setting = replace(_with_chunks(scheduler.setting, inputs), memory=memory)  # so that engines run no more tasks
     like = make(problem, "tiles", 1, Grain(), setting, is_staged)
     best: C = cached(_fastest, replace(scheduler, setting=setting), problem, like)
     if is_staged and not best.setting.executor_workers:
@@ -116,7 +112,7 @@ def plan_without_budget(
 ) -> Plan:
     """Return the plan of attention itself, or groups of queries if they suit a long sequence under a local mask.
 
-    Raise a `BudgetError` if it reads more from disk than the machine holds.
+    Large tasks may take some heads at a time. Raise a `BudgetError` if it reads more from disk than the machine holds.
     """
     is_staged = inputs["q"].is_staged or inputs["k"].is_staged
     alone = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged)
@@ -124,12 +120,33 @@ def plan_without_budget(
     plan, local = cached_plan(scheduler, problem), None
     if plan.setting.executor_workers:
         return plan
-    if scheduler.workers is None and scheduler.strategy == "auto" and (len(plan) > 1 or not alone.is_lean_alone):
+    if scheduler.is_free and (len(plan) > 1 or not alone.is_lean_alone):
         plan, local = _local_plan(problem, scheduler, inputs) or (plan, None)
+    chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
+    if scheduler.is_free and local is None and chosen.copied_bytes > SMALL_BYTES:
+        plan = _with_fewer_heads(plan, chosen, inputs)
     if is_staged:
-        chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
-        check_memory(problem, None, chosen.projected_bytes)
+        check_memory(problem, None, replace(chosen, grain=plan.grain).projected_bytes)
     return plan
+
+
+def _with_fewer_heads(plan: Plan, like: PassCandidate, inputs: Mapping[str, Input]) -> Plan:
+    """Return the plan of a candidate with blocks of heads, if those hold less; see `cqs.schedule.lean`."""
+
+    def call_parts(grain: Grain) -> int:
+        return replace(like, grain=grain).call_parts
+
+    grain = fewest_heads(plan.problem, plan.grain, _with_chunks(plan.setting, inputs), like.copied_bytes, call_parts)
+    return plan if grain == plan.grain else replace(like, grain=grain).plan()
+
+
+def _with_chunks(setting: Setting, inputs: Mapping[str, Input]) -> Setting:
+    """Return a setting that knows how the inputs are stored."""
+    read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
+    return replace(
+        setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
+    )  # fmt: skip
 
 
 def _local_plan(

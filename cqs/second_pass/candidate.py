@@ -83,6 +83,11 @@ class PassCandidate(ABC):
         """Whether a single task would hold little beside what the pass returns."""
         return not self.is_staged
 
+    @property
+    def copied_bytes(self) -> int:
+        """What a task of all heads holds of inputs and results, if it should rather have fewer heads; else 0."""
+        return 0
+
     def least_seconds(self, flops: float) -> float:
         """Return a lower bound of `seconds` that is quick to find, and also holds for more workers."""
         n_threads = max(self.setting.threads, self.setting.in_flight)

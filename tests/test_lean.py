@@ -1,0 +1,140 @@
+"""Large calls without a budget hold little beside what they return."""
+
+import tracemalloc
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from budgets import MIB, tracing
+from test_teams import plan_of
+
+import cqs
+from cqs.engines import LocalEngine
+from cqs.masks import Causal, KeyLengths, Predicate, Sinks, SlidingWindow
+from cqs.schedule.plan_cache import forget_plans
+from cqs.shortcut import forget_shortcuts
+from cqs.testing import assert_exact, assert_exact_gradients
+
+TWO = LocalEngine(2)
+
+
+def halves(*shape: int) -> np.ndarray:
+    return np.broadcast_to(np.float16(1), (*shape, 64))
+
+
+def backward_plan(x: Any, shape: tuple[int, ...], threads: int = 2, **options: Any) -> cqs.Plan:
+    return plan_of(cqs.attention_backward, *[x] * 5, np.zeros(shape, np.float32), threads=threads, **options)
+
+
+def peak_of(call: Callable[[], object]) -> int:
+    call()  # loads compiled code
+    with tracing():
+        call()
+        return tracemalloc.get_traced_memory()[1]
+
+
+@pytest.fixture
+def all_is_large(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    least = {"SMALL_BYTES": 0, "_THREAD_BYTES": 1, "_THREAD_ROWS": 1, "_LEAST_ROWS": 16, "_SPAN_PAIRS": 0}
+    for name, value in least.items():
+        monkeypatch.setattr(f"cqs.schedule.lean.{name}", value)
+    for module in ("second_pass.budget", "autograd.layout"):
+        monkeypatch.setattr(f"cqs.{module}.SMALL_BYTES", 0)
+    monkeypatch.setattr("cqs.autograd.layout._KEYS_A_THREAD", 0)
+    monkeypatch.setattr("cqs.schedule.spreading._BLOCK_FLOPS", 1)
+    forget_plans(), forget_shortcuts()
+    yield
+    forget_plans(), forget_shortcuts()
+
+
+@pytest.mark.parametrize("shape", [(32, 8192), (1, 1 << 18), (256, 16, 64)])
+def test_an_output_of_16_bits_has_no_copy_in_float32(shape: tuple[int, ...]) -> None:
+    x = halves(*shape)
+    assert peak_of(partial(cqs.attention, x, x, x, mask=SlidingWindow(8), engine=TWO)) < x.nbytes + 20 * MIB
+
+
+def test_gradients_of_16_bits_have_sums_for_some_heads_only() -> None:
+    x = halves(128, 16, 64)
+    lse = np.full(x.shape[:-1], 12, np.float32)
+    backward = partial(cqs.attention_backward, x, x, x, x, x, lse, engine=TWO)
+    assert peak_of(backward) < 1.5 * 3 * x.nbytes
+    assert peak_of(partial(backward, memory=4 * x.nbytes)) <= 4 * x.nbytes
+
+
+def test_files_are_read_some_heads_at_a_time_and_once(tmp_path: Path) -> None:
+    np.save(path := tmp_path / "k.npy", k := halves(32, 8192))
+    q = halves(32, 1)
+    assert peak_of(partial(cqs.attention, q, path, path, engine=TWO)) < k.nbytes
+    assert cqs.plan(q, path, path, engine=TWO).traffic.read == q.nbytes + 2 * k.nbytes
+
+
+def test_a_long_call_needs_no_sums_for_all_queries() -> None:
+    x = halves(8, 1 << 20)
+    plan = cqs.plan(x, x, x, engine=TWO)
+    assert len(plan) >= 31
+    assert plan.projected_bytes < 1.1 * x.nbytes
+
+
+@pytest.mark.parametrize("options", [{"workers": 1}, {"strategy": "cqs"}, {"threads": 128}])
+def test_tasks_stay_large_if_the_caller_cuts_them_or_threads_would_idle(options: dict[str, Any]) -> None:
+    x, options = halves(32, 8192), {"threads": 2} | options
+    assert len(plan_of(cqs.attention, x, x, x, **options)) == 1
+    assert backward_plan(x, (32, 8192), **options).grain.kv_heads is None
+
+
+def test_one_task_remains_if_its_results_are_returned_as_they_are() -> None:
+    x = np.broadcast_to(np.float32(1), (32, 8192, 64))
+    assert len(cqs.plan(x, x, x, engine=TWO)) == len(backward_plan(x, (32, 8192))) == 1
+
+
+def test_heads_keep_sharing_the_evaluation_of_a_function() -> None:
+    x, mask = halves(32, 8192), Predicate(lambda b, h, i, j: (i + j) % 3 > 0)
+    assert cqs.plan(x, x, x, mask=mask, engine=TWO).grain.kv_heads is None
+    assert len(backward_plan(x, (32, 8192), mask=mask)) == 1 < len(backward_plan(x, (32, 8192)))
+
+
+@pytest.mark.parametrize(("in_a_chunk", "n_tasks"), [(32, 1), (16, 2)])
+def test_heads_of_one_chunk_stay_together(in_a_chunk: int, n_tasks: int) -> None:
+    stored = pytest.importorskip("zarr").zeros((32, 8192, 64), chunks=(in_a_chunk, 2048, 64), dtype="float16")
+    x = halves(32, 8192)
+    assert len(cqs.plan(stored, stored, stored, engine=TWO)) == n_tasks
+    assert len(cqs.plan(x, x, x, out=stored, engine=TWO)) == n_tasks
+    assert len(backward_plan(stored, (32, 8192))) == n_tasks
+
+
+@pytest.mark.usefixtures("all_is_large")
+@pytest.mark.parametrize("n_keys", [70, 150])
+@pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(9) | Sinks(2), KeyLengths([0, 33, 70])], ids=str)
+def test_smaller_tasks_are_exact(mask: Any, n_keys: int) -> None:
+    rng = np.random.default_rng(0)
+    (q, dout), (k, v) = (rng.standard_normal((2, 3, *x, 8)).astype(np.float16) for x in ((8, 70), (4, n_keys)))
+    counts: list[int] = []
+    options = {"mask": mask, "engine": TWO, "progress": lambda _, total: counts.append(total)}
+    out, lse = cqs.attention(q, k, v, out=np.full(q.shape, np.nan, np.float32), return_lse=True, **options)
+    assert_exact(cqs.attention(q, k, v, **options), q, k, v, mask=mask)
+    for into in (None, [np.full(x.shape, np.nan, np.float32) for x in (q, k, v)]):
+        gradients = cqs.attention_backward(dout, q, k, v, out, lse, into=into, **options)
+        assert_exact_gradients(gradients, dout, q, k, v, mask=mask)
+    assert min(counts) > 1
+
+
+@pytest.mark.usefixtures("all_is_large")
+@pytest.mark.parametrize("is_trained", [False, True])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_output_of_a_layer_is_not_copied_to_be_transposed(dtype: str, is_trained: bool) -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.autograd import scaled_dot_product_attention
+
+    torch.manual_seed(0)
+    dout, *qkv = (torch.randn(2, 70, 4, 8, dtype=getattr(torch, dtype)).transpose(1, 2) for _ in range(4))
+    leaves = [x.detach().requires_grad_(is_trained) for x in qkv]
+    with torch.autograd.profiler.profile() as profile:
+        out = scaled_dot_product_attention(*leaves, is_causal=True)
+    assert "aten::clone" not in {event.name for event in profile.function_events}
+    assert out.stride() == dout.stride()
+    assert_exact(out.detach(), *qkv, is_causal=True)
+    if is_trained:
+        assert_exact_gradients(torch.autograd.grad(out, leaves, dout), dout, *qkv, is_causal=True)
