@@ -103,7 +103,7 @@ def transformer() -> tuple[Any, Callable[[], Any]]:
 def test_layers_of_pytorch_use_it_while_it_is_in_place() -> None:
     model, run = transformer()
     due = with_gradients(run(), list(model.parameters()))
-    with replace_sdpa(), patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
+    with replace_sdpa(), patch.object(cqs.autograd.call, "_attention", wraps=cqs.autograd.call._attention) as attention:
         torch.testing.assert_close(with_gradients(run(), list(model.parameters())), due)
         with torch.no_grad():  # where PyTorch has a path of its own
             model.eval()
