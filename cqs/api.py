@@ -98,8 +98,8 @@ def attention(
         Number of tasks, W, that the tokens are cut into. The result is the same for every W, up to rounding. W may
         exceed T, but with more than about T/256 tasks the call gets slower. The default is usually 1, and all threads
         share that task. Runs of minutes usually get 31 or more. If there are few queries and many keys, each CPU may
-        get a task of its own. Large calls with 16 bits, files or `out` may get more, which saves memory. With `memory`,
-        `devices` or an executor, W is chosen to suit them. There may be W tasks for each of several blocks of heads.
+        get a task of its own. Large calls with 16 bits, files or `out` may be cut otherwise, to save memory. With
+        `memory`, `devices` or an executor, W is chosen to suit them. There may be W tasks for each block of heads.
     memory : int or str, optional
         Maximum memory that the call may hold beyond the caller's arrays, in bytes or as text such as "256 MiB". This
         includes inputs read from disk, partial results, temporary blocks of the kernel, and the output unless `out` is

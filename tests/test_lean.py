@@ -12,6 +12,7 @@ from budgets import MIB, tracing
 from test_teams import plan_of
 
 import cqs
+from cqs.cli import main
 from cqs.engines import LocalEngine
 from cqs.masks import Causal, KeyLengths, Predicate, Sinks, SlidingWindow
 from cqs.schedule.plan_cache import forget_plans
@@ -71,11 +72,33 @@ def test_files_are_read_some_heads_at_a_time_and_once(tmp_path: Path) -> None:
     assert cqs.plan(q, path, path, engine=TWO).traffic.read == q.nbytes + 2 * k.nbytes
 
 
-def test_a_long_call_needs_no_sums_for_all_queries() -> None:
+@pytest.mark.parametrize("threads", [2, 16, 48, 128])
+def test_a_long_call_needs_no_sums_for_all_queries(threads: int) -> None:
     x = halves(8, 1 << 20)
-    plan = cqs.plan(x, x, x, engine=TWO)
-    assert len(plan) >= 31
-    assert plan.projected_bytes < 1.1 * x.nbytes
+    footprint = cqs.plan(x, x, x, engine=LocalEngine(threads)).footprint
+    assert footprint.sums + footprint.results < 0.3 * x.nbytes
+
+
+def test_the_command_line_says_what_groups_of_queries_save(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "--tokens", "1000000", "--heads", "32", "--dim", "128", "--dtype", "float16"]) == 0
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "each with a group of queries" in printed
+    assert "With --strategy cqs, the run would hold" in printed
+
+
+def test_a_function_within_a_window_is_asked_about_few_other_pairs() -> None:
+    pytest.importorskip("numba")
+    counts: list[int] = []
+
+    def sees(b: int, h: int, i: np.ndarray, j: np.ndarray) -> np.ndarray:
+        counts.append((i + j).size)
+        return (i + j) % 3 > 0
+
+    x, mask = halves(16, 2048), Predicate(sees) & SlidingWindow(256)
+    for _ in range(2):  # the first call also checks the function
+        counts.clear()
+        cqs.attention(x, x, x, mask=mask, kernel="numba")
+    assert sum(counts) < 1.5 * 2048 * 257
 
 
 @pytest.mark.parametrize("options", [{"workers": 1}, {"strategy": "cqs"}, {"threads": 128}])

@@ -55,7 +55,7 @@ class BackwardCandidate(GradientCandidate):
         keys = sizes.key_tokens * n_kv * (p.width + p.value_width)  # numbers in the keys and values of a task
         rows = sizes.bundle_rows * call.n_heads  # queries of a bundle, over all heads
         of_bias, beside = self._bias_numbers(call, sizes)
-        # the result of a single task becomes the gradient itself, unless keys that no query sees are left out
+        # the result of a single task takes the place of the sums, unless keys that no query sees are left out
         is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
         is_here = self._is_compiled and not self.setting.executor_workers  # see `GradientAdder._sum`
         is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None

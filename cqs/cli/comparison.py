@@ -12,6 +12,8 @@ from cqs.units import format_bytes, format_count, format_seconds
 
 __all__ = ["alternatives", "comparison_json", "comparison_table"]
 
+_MUCH_MORE = 1.25  # ratio of memory that is worth a remark, unless both plans keep a budget
+
 
 def alternatives(plan_of: Callable[..., Plan], picked: Plan) -> dict[str, Plan | CQSError]:
     """Return the plan of each strategy for comparison, or the error that says why the strategy is impossible."""
@@ -83,6 +85,9 @@ def _reason(plans: Mapping[str, Plan], picked: Plan, rates: Rates, why: str) -> 
             times = max(other.traffic.moved, 1) / max(picked.traffic.moved, 1)
             ratio = max(other.seconds(rates), 1e-12) / max(picked.seconds(rates), 1e-12)
             remarks.append(f"{name} would move {_times(times, 'many bytes')}, and take {_times(ratio, 'long')}.")
+            held = other.projected_bytes / picked.projected_bytes
+            if picked.setting.memory is None and held > _MUCH_MORE:
+                remarks.append(f"With --strategy {name}, the run would hold {_times(held, 'many bytes')}.")
             if ratio < 0.99:
                 faster = f"At these rates {name} would be faster: ask for it with --strategy {name}"
                 remarks.append(f"{faster} ({why})." if why else f"{faster}.")

@@ -118,6 +118,10 @@ def cut_of(plan: Plan) -> str:
     W, of_heads = plan.workers, ""
     if len(plan) > W:
         of_heads = f" for each of {len(plan) // W:,} blocks of {plan.grain.divides}"
+    if W == 1:
+        return f"1 task{of_heads}"
+    if plan.strategy == "tiles" and plan.completes_each:
+        return f"{plural(W, 'task')}{of_heads}, each with a group of queries"
     if plan.base is None:
         kind = {"tiles": "a grid of rectangles", "ring": "a ring of key groups", "tree": "a tree over key groups"}
         return f"{plural(W, 'task')}{of_heads}, {kind[plan.strategy]}"

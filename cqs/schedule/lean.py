@@ -1,7 +1,7 @@
 """Plans without a budget that still hold little, because their tasks take some queries, or some heads, at a time.
 
 A single task holds all inputs that it reads from files, and float32 results for all that is returned in 16 bits or
-copied elsewhere. Smaller tasks save that memory. They are only taken if they compute and read no more than it does.
+copied elsewhere. Smaller tasks save that memory. They compute no more scores, and read no more from files.
 """
 
 from collections.abc import Callable
@@ -24,8 +24,9 @@ _ENOUGH_BLOCKS, _LARGE_BYTES = 8, 64 << 20  # of heads, unless each would still 
 _THREAD_ROWS = 16 * MOST_BLOCK_ROWS  # least of a kernel call for each thread, so that they seldom wait for each other
 _LEAST_ROWS = 2 * MOST_BLOCK_ROWS  # of a group of queries
 _GROUPS = 64, 32, 16, 8, 4, 2  # powers of two keep the blocks of most masks whole
-_SPAN_PAIRS = 1000  # least scores, over all heads of a task, for each span of keys that must be found
-_EVALUATING_HEADS = 64  # least that share the evaluation of a mask, pair by pair
+_FEW_GROUPS = 8  # from which they hold less than the many tasks of a long call
+_SPAN_PAIRS = 500  # least scores of a thread, over all heads of a task, for each span of keys that must be found
+_EVALUATING_HEADS = 64  # least of a thread that share the evaluation of a mask, pair by pair
 
 
 def holds_copies(problem: AttentionProblem, setting: Setting) -> bool:
@@ -69,18 +70,18 @@ def fewest_heads(
         return grain
     p, team = problem, max(setting.threads // setting.in_flight, 1)
     least_bytes = max(team * _THREAD_BYTES, min(task_bytes / _ENOUGH_BLOCKS, _LARGE_BYTES))
-    least = max(p.n_batch_heads * least_bytes / task_bytes, _heads_for_a_mask(p))
+    least = max(p.n_batch_heads * least_bytes / task_bytes, _heads_for_a_mask(p, team))
     cuts = (replace(grain, kv_heads=x.kv_heads, entries=x.entries) for x in head_grains(p, setting))
     large = sorted((cut for cut in cuts if _n_heads(p, cut) >= least), key=partial(_n_heads, p))
     return next((x for x in large if keeps_busy(team, call_parts(x)) or call_parts(x) >= call_parts(grain)), grain)
 
 
 def _with_fewer_queries(plan: Plan) -> Plan:
-    """Return a plan whose tasks each complete a group of queries, on all threads. It has no fewer tasks."""
+    """Return a plan whose tasks each complete a group of queries, on all threads, if there are enough queries."""
     p, threads = plan.problem, plan.setting.threads
     for_bytes = threads * _THREAD_BYTES / _held_bytes(plan, 1, 0) if plan.workers == 1 else 0  # else tasks are long
     least_rows = max(_LEAST_ROWS, for_bytes, threads * _THREAD_ROWS / _heads_of_a_call(plan))
-    n = next((n for n in _GROUPS if plan.workers <= n <= p.n_queries / least_rows), None)
+    n = next((n for n in _GROUPS if min(plan.workers, _FEW_GROUPS) <= n <= p.n_queries / least_rows), None)
     return plan if n is None else Plan(p, "tiles", n, None, Grain(row_groups=n), replace(plan.setting, in_flight=1))
 
 
@@ -105,9 +106,9 @@ def _heads_of_a_call(plan: Plan) -> int:
     return 1 if are_apart else _heads_with_one_mask(plan.problem)
 
 
-def _heads_for_a_mask(p: AttentionProblem) -> float:
-    """Return the least query heads of a task, so that finding out what they see takes a small part of its time."""
+def _heads_for_a_mask(p: AttentionProblem, team: int) -> float:
+    """Return the least query heads of a task, so that its threads hardly wait for one that analyses the mask."""
     if not p.mask.has_edges:
-        return min(_EVALUATING_HEADS, _heads_with_one_mask(p))
+        return min(team * _EVALUATING_HEADS, _heads_with_one_mask(p))
     n_seen = p.n_keys * p.most_flops / max(p.flops_without_mask, 1)  # by a query, on average
-    return min(_SPAN_PAIRS * p.mask.most_spans / max(n_seen, 1), _heads_with_one_mask(p))
+    return min(team * _SPAN_PAIRS * max(p.mask.most_spans, 1) / max(n_seen, 1), _heads_with_one_mask(p))
