@@ -72,6 +72,12 @@ def test_files_are_read_some_heads_at_a_time_and_once(tmp_path: Path) -> None:
     assert cqs.plan(q, path, path, engine=TWO).traffic.read == q.nbytes + 2 * k.nbytes
 
 
+def test_no_queries_for_large_files(tmp_path: Path) -> None:
+    np.save(path := tmp_path / "k.npy", halves(32, 4096))
+    out, lse = cqs.attention(q := halves(32, 0), path, path, return_lse=True)
+    assert not cqs.attention_backward(q, q, path, path, out, lse).dk.any()
+
+
 @pytest.mark.parametrize("threads", [2, 16, 48, 128])
 def test_a_long_call_needs_no_sums_for_all_queries(threads: int) -> None:
     x = halves(8, 1 << 20)

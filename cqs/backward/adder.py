@@ -42,7 +42,7 @@ class GradientAdder:
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(self._xp.zeros, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
-        self._empty = partial(self._xp.empty, dtype=dtype_of(self._xp, p.dtype), device=like.device)
+        self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
         self._gradients = into  # or None until they are needed
         self._sums: Gradients | None = None  # of the block of heads that is being added
@@ -81,7 +81,9 @@ class GradientAdder:
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
         """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""
         if self._gradients is None:
-            self._gradients = Gradients(*map(self._empty, self._plan.problem.input_shapes.values()))
+            p = self._plan.problem
+            dtype = dtype_of(self._xp, p.dtype)
+            self._gradients = Gradients(*(self._zeros(shape, dtype=dtype) for shape in p.input_shapes.values()))
         if heads is None:
             return self._gradients
         dq, dk, dv = self._gradients
@@ -124,7 +126,7 @@ class GradientAdder:
         gradients = self._of_heads(heads)
         if self._is_rounded:
             return Gradients(*(self._zeros(x.shape) for x in gradients))
-        for x in gradients:
+        for x in gradients if self._is_given else ():  # new zeros take no memory where no query sees the keys
             x[...] = 0
         return gradients
 
