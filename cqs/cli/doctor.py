@@ -152,7 +152,7 @@ def _rows(facts: Facts) -> list[tuple[str, str]]:
         ("NumPy", facts.numpy),
         *(("BLAS", _describe(lib)) for lib in facts.blas),
         ("CPUs", f"{facts.cpus} available, {_units(facts)}"),
-        ("workers", f"one task by default, which all CPUs share; {facts.workers} where each CPU has its own"),
+        ("workers", f"usually one task, which all CPUs share; {facts.workers} where each CPU has its own"),
     ]
     for name, version in facts.packages.items():
         _, purpose, remedy = _OPTIONAL[name]
