@@ -14,6 +14,7 @@ from test_teams import plan_of
 import cqs
 from cqs.cli import main
 from cqs.engines import LocalEngine
+from cqs.errors import ShapeError
 from cqs.masks import Causal, KeyLengths, Predicate, Sinks, SlidingWindow
 from cqs.schedule.plan_cache import forget_plans
 from cqs.shortcut import forget_shortcuts
@@ -167,3 +168,26 @@ def test_the_output_of_a_layer_is_not_copied_to_be_transposed(dtype: str, is_tra
     assert_exact(out.detach(), *qkv, is_causal=True)
     if is_trained:
         assert_exact_gradients(torch.autograd.grad(out, leaves, dout), dout, *qkv, is_causal=True)
+
+
+@pytest.mark.usefixtures("all_is_large")
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_the_output_of_a_hugging_face_layer_is_not_copied_either(is_trained: bool) -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.huggingface.attention import _attention
+
+    torch.manual_seed(0)
+    qkv = torch.randn(3, 2, 4, 70, 8, requires_grad=is_trained)
+    with torch.autograd.profiler.profile() as profile:
+        out, _ = _attention({}, frozenset())(torch.nn.Module(), *qkv, None, is_causal=True)
+    assert "aten::clone" not in {event.name for event in profile.function_events}
+    assert_exact(out.detach().transpose(1, 2), *qkv.detach(), is_causal=True)
+
+
+def test_wrong_shapes_are_refused_before_the_output_of_a_layer_is_allocated() -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.autograd import scaled_dot_product_attention
+
+    q = torch.ones(1, 1024, 2, 8, dtype=torch.bfloat16).transpose(1, 2).expand(1 << 36, -1, -1, -1)
+    with pytest.raises(ShapeError):
+        scaled_dot_product_attention(q, q[..., :4], q)

@@ -162,7 +162,7 @@ def _attention(
     # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
     is_plain = dropout_p == 0 and score_mod is None and memory is None
     if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask):
-        out = empty_by_tokens(q, v, q.dtype) if by_tokens else None
+        out = empty_by_tokens(q, k, v, q.dtype) if by_tokens else None
         return cqs.api.attention(
             q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, out=out, **keywords
         )

@@ -3,6 +3,7 @@
 from math import prod
 from typing import Any
 
+from cqs.problem import AttentionProblem
 from cqs.schedule.lean import SMALL_BYTES
 from cqs.types import Array
 
@@ -24,9 +25,9 @@ def is_better_by_tokens(q: Array, v: Array, memory: int | str | None) -> bool:
     return bool(q.is_cpu and (is_copied_anyway or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads()))
 
 
-def empty_by_tokens(q: Array, v: Array, dtype: Any) -> Array:
+def empty_by_tokens(q: Array, k: Array, v: Array, dtype: Any) -> Array:
     """Allocate such an output. It is not a view, which an autograd function should not return."""
     import torch
 
-    (B, H, T, _), E = q.shape, v.shape[-1]
+    B, H, T, E = AttentionProblem.of(q, k, v).out_shape  # checks them before anything is allocated
     return torch.empty_strided((B, H, T, E), (T * H * E, E, H * E, 1), dtype=dtype, device=q.device)

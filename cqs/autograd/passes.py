@@ -60,7 +60,7 @@ def forward(
     q, k, v = (x.detach() for x in (q, k, v))
     is_narrow, shape = q.dtype in (torch.float16, torch.bfloat16), (*q.shape[:-1], v.shape[-1])
     if by_tokens:
-        wide = empty_by_tokens(q, v, torch.float32 if is_narrow else q.dtype)
+        wide = empty_by_tokens(q, k, v, torch.float32 if is_narrow else q.dtype)
     else:
         wide = torch.empty(shape, dtype=torch.float32, device=q.device) if is_narrow else None
     out_and_lse: tuple[Array, Array] = cqs.api.attention(

@@ -124,7 +124,8 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
             attend: Callable[..., tuple[Array, Array]] = partial(attention_by_tokens, dropout_p=dropout)
         else:
             by_tokens = is_better_by_tokens(query, value, options.get("memory"))
-            attend = partial(cqs.api.attention, out=empty_by_tokens(query, value, query.dtype) if by_tokens else None)
+            target = empty_by_tokens(query, key, value, query.dtype) if by_tokens else None
+            attend = partial(cqs.api.attention, out=target)
             query, key, value = (x.detach() for x in (query, key, value))
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}
