@@ -57,7 +57,7 @@ def cases(H: int, G: int, T: int, S: int, D: int) -> dict[str, dict[str, Callabl
         "ALiBi": (partial(by_cqs, bias=alibi), partial(by_torch, bias)),
         "score_mod": (partial(by_cqs, score_mod=score_mod), partial(by_torch, bias)),
         "weights": (
-            partial(cqs.attention_map, q, k, by_cqs(return_lse=True)[1], rows=T, columns=S),
+            partial(cqs.attention_map, q, k, by_cqs(return_lse=True)[1], rows=T, columns=S, kernel="blockwise"),
             lambda: (folded[0] * D**-0.5 @ folded[1].mT).softmax(-1),
         ),
     }

@@ -133,6 +133,7 @@ def what_is_compiled_is_ready() -> None:
     for dtype in (np.float32, np.float64):
         x = np.zeros((1, 7, 4), dtype)
         cqs.attention(x, x, x, workers=7)  # several workers, so that merging is compiled as well
+        cqs.attention_map(x, x)
 
 
 @pytest.fixture(autouse=True)

@@ -100,7 +100,7 @@ def test_attention_and_maps_read_each_visible_key_once(mask: str, change: str, m
     _, lse = cqs.attention(q, k, v, kernel="numpy", return_lse=True, **options)
     assert sum(counts) == 2 * n_visible  # and its value
     counts = count_keys(monkeypatch, Blocks, "joined")
-    cqs.attention_map(q, k, lse, **options)
+    cqs.attention_map(q, k, lse, kernel="blockwise", **options)
     assert sum(counts) == n_visible
 
 
@@ -114,7 +114,7 @@ def test_maps_of_few_queries_are_what_the_formula_says(library: Any, mask: str, 
     if mask == "lengths":
         visible = np.arange(S) < np.reshape([S // 3, S - 1], (B, 1, 1, 1))
     q_given, k_given, bias = map(library.asarray, (q, k, options["bias"]))
-    found = cqs.attention_map(q_given, k_given, rows=3, columns=70, mask=options["mask"], bias=bias)
+    found = cqs.attention_map(q_given, k_given, rows=3, columns=70, mask=options["mask"], bias=bias, kernel="blockwise")
     weights = weights_of(q, k, visible=visible, bias=options["bias"])
     expected = binned(weights, Bins.of("rows", 3, T), Bins.of("columns", 70, S))
     np.testing.assert_allclose(np.from_dlpack(found), expected, rtol=1e-10)
@@ -123,5 +123,7 @@ def test_maps_of_few_queries_are_what_the_formula_says(library: Any, mask: str, 
 def test_the_weights_of_one_query_do_not_lose_digits_if_heads_share_keys() -> None:
     (q, k, v), _ = problem_of(1, 3000, "none", "none", "float32")
     lse = cqs.attention(q, k, v, return_lse=True)[1]
-    shared, own = (cqs.attention_map(q, keys, lse, columns=3000) for keys in (k, k.repeat(H // G, axis=1)))
+    shared, own = (
+        cqs.attention_map(q, keys, lse, columns=3000, kernel="blockwise") for keys in (k, k.repeat(H // G, axis=1))
+    )
     np.testing.assert_array_equal(shared, own)

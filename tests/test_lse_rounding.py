@@ -176,9 +176,10 @@ def test_usual_rows_are_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("low", [-1e6, -1e9, LEAST])
 @pytest.mark.parametrize("workers", [1, 7])
-def test_maps(workers: int, low: float) -> None:
+@pytest.mark.parametrize("kernel", ["numba", "blockwise"])
+def test_maps(kernel: str, workers: int, low: float) -> None:
     _, q, k, _, bias = padded(low)
-    got = cqs.attention_map(q, k, rows=N // 2, columns=N, bias=bias, is_causal=True, workers=workers)
+    got = cqs.attention_map(q, k, rows=N // 2, columns=N, bias=bias, is_causal=True, workers=workers, kernel=kernel)
     assert_close([got], [weights_of(q, k, bias, True).reshape(3, 4, N // 2, 2, N).mean(axis=3)])
 
 

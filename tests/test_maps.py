@@ -1,6 +1,8 @@
 """Attention maps: binned sums of weights match the formula, whatever engine runs them and however the work is cut."""
 
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -19,6 +21,13 @@ from cqs.masks import Causal, KeyLengths, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.sources import ArrayInput
 from cqs.trace import Recorder
+
+
+@pytest.fixture(scope="module", autouse=True, params=["auto", "blockwise"])
+def with_each_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cqs, "attention_map", partial(cqs.attention_map, kernel=request.param))
+        yield
 
 
 def inputs(H: int, G: int, T: int, S: int, D: int = 8, dtype: object = np.float64) -> tuple[np.ndarray, np.ndarray]:
@@ -215,6 +224,7 @@ def test_tensors_come_back_as_tensors() -> None:
         ({"k": np.zeros((2, 10, 7))}, ShapeError, "width"),
         ({"q": [1, 2]}, BackendError, "`q`"),
         ({"q": "a\0.npy"}, OptionError, "`q` must be the path of a file"),
+        ({"kernel": "gemm"}, OptionError, "`kernel` must be auto or one of numba, blockwise"),
         ({"on_event": 3}, OptionError, "`on_event`"),
         ({"job": "map.job"}, OptionError, "`job` must be an option of `attention_map`"),
     ],

@@ -48,6 +48,7 @@ def calls(draw: st.DrawFn) -> tuple[list[np.ndarray], dict[str, Any], dict[str, 
         "rows": bins[0],
         "columns": bins[1],
         "workers": draw(st.sampled_from([None, None, 7, 12])),
+        "kernel": draw(st.sampled_from(["numba", "blockwise"])),
         "engine": LocalEngine(draw(st.integers(1, 3))),
     }
     scores = draw(st.sampled_from([{}, {"softcap": 3.0}, {"bias": ALiBi.standard(G * shared)}, SCORES[-1]]))

@@ -121,7 +121,9 @@ def test_tangents_and_maps_are_those_of_the_formula() -> None:
     weights /= weights.sum(axis=-1, keepdims=True)
     found = output_tangents(Point(q, k, v, lse, **options), Direction(*dots, None, None))
     np.testing.assert_allclose(found.out_dot, 1e20 * (weights @ v_moved.repeat(2, axis=1)).imag, atol=1e-12)
-    np.testing.assert_allclose(cqs.attention_map(q, k, lse=lse, **options), weights.real, atol=1e-12)
+    np.testing.assert_allclose(
+        cqs.attention_map(q, k, lse=lse, kernel="blockwise", **options), weights.real, atol=1e-12
+    )
 
 
 @pytest.mark.parametrize("shape", [(40, 300), (8, 1, 40, 300), (1, 1, 3)])
@@ -161,7 +163,7 @@ def test_a_block_serves_many_heads_in_every_pass(monkeypatch: pytest.MonkeyPatch
     options = {"mask": Causal(range(16)), "bias": ALiBi.standard(4), "workers": 1}
     _, lse, _ = passes([q, k, v], {}, **options)
     output_tangents(Point(q, k, v, lse, **options), Direction(q, k, v, None, None))
-    cqs.attention_map(q, k, lse=lse, **options)
+    cqs.attention_map(q, k, lse=lse, kernel="blockwise", **options)
     assert n_blocks == {"forward": 1, "others": 3}
 
 
@@ -188,6 +190,6 @@ def test_fortran_order_gives_the_bits_that_copies_in_other_processes_give(B: int
     def results(q: Any, k: Any, v: Any) -> list[Any]:
         _, lse, gradients = passes([q, k, v], {})
         tangents = output_tangents(Point(q, k, v, lse), Direction(q, k, v, None, None))
-        return [gradients, tangents, cqs.attention_map(q, k, lse=lse)]
+        return [gradients, tangents, *(cqs.attention_map(q, k, lse, kernel=name) for name in ("numba", "blockwise"))]
 
     np.testing.assert_equal(results(*map(np.asfortranarray, arrays)), results(*arrays))

@@ -11,8 +11,8 @@ from cqs.schedule.block_sizes import (
     BACKWARD_TABLES,
     MERGE_BLOCK,
     SPAN_BYTES,
-    backward_careful_bytes,
     backward_table_bytes,
+    second_pass_careful_bytes,
     shared_table_bytes,
 )
 from cqs.schedule.call_shape import CallShape
@@ -136,7 +136,8 @@ class BackwardCandidate(GradientCandidate):
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""
-        block_bytes = self.grain.block_bytes if self._is_array_code else backward_careful_bytes(self.grain.block_bytes)
+        block_bytes = self.grain.block_bytes
+        block_bytes = block_bytes if self._is_array_code else second_pass_careful_bytes(block_bytes)
         block = BlockSizes.of(call, block_bytes, has_stacks=self._is_array_code)
         width = call.width + call.value_width
         blocks = _BLOCKS + _CHANGES * self.setting.changes_scores + _SLOPES * self.setting.differentiates_scores

@@ -9,7 +9,7 @@ from typing import Any, Literal, Never, Unpack, overload
 
 import numpy as np
 
-from cqs.backend.arrays import is_numpy, namespace_of, without_gradients
+from cqs.backend.arrays import namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.graphs import hidden_from_checkpoints, untraced
@@ -27,7 +27,6 @@ from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
-from cqs.kernels.numba.modules import missing
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
@@ -36,10 +35,10 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.second_pass.budget import budget_beside
-from cqs.second_pass.checks import check_lse
+from cqs.second_pass.checks import check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input
-from cqs.types import Array, InputLike, Namespace
+from cqs.types import Array, InputLike
 
 __all__ = ["attention_backward"]
 
@@ -233,7 +232,7 @@ def attention_backward(
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=score_mod is not None)
         if scores is not None and scores.score_mod is not None:
             check_differentiable(scores.score_mod, like, problem)
-        name = _kernel(kernel, namespace_of(q=like))
+        name = chosen_kernel(kernel, namespace_of(q=like))
         read = {"q": inputs.q, "k": inputs.k, "v": inputs.v, **opened}
         sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, numbers))
         scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
@@ -270,17 +269,6 @@ def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -
         rule, remedy = "be given with a `bias` that is an array", "leave it out, or give one or a `cqs.scores.Relative`"
         raise OptionError.of("return_dbias", rule, f"bias={bias!r}", remedy)
     return is_asked
-
-
-def _kernel(name: str, xp: Namespace) -> str:
-    """Return the name of the kernel for arrays of a library, and check that a kernel given by name can be used."""
-    if name != "auto" and (not isinstance(name, str) or name not in _KERNELS):
-        rule, remedy = f"be auto or one of {', '.join(_KERNELS)}", "'auto' picks the fastest"
-        raise OptionError.of("kernel", rule, repr(name), remedy)
-    lack = missing() if is_numpy(xp) else "it takes arrays of NumPy, and tensors in main memory"
-    if name == "numba" and lack is not None:
-        raise OptionError.of("kernel", "support this call", f"'numba': {lack}", "use kernel='auto'")
-    return "blockwise" if name == "blockwise" or lack is not None else "numba"
 
 
 def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str, has_into: bool) -> Setting:

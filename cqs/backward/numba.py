@@ -24,9 +24,9 @@ from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import grouped_rows, row_blocks
 from cqs.kernels.numba.heads import Variation
 from cqs.kernels.numba.heights import least_rows, most_rows
-from cqs.kernels.numba.kernel import can_scale, factors
+from cqs.kernels.numba.kernel import can_scale, natural_factors
 from cqs.kernels.numba.modules import compiled
-from cqs.kernels.numba.scores import Changes, is_compiled
+from cqs.kernels.numba.scores import REALS, Changes, is_compiled
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
@@ -35,8 +35,8 @@ from cqs.schedule.block_sizes import (
     LONGEST_VECTOR,
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
-    backward_careful_bytes,
     backward_table_bytes,
+    second_pass_careful_bytes,
     shared_table_bytes,
 )
 from cqs.schedule.call_shape import CallShape
@@ -72,7 +72,7 @@ def differentiate_compiled(
     `n_together`, see `Call`.
     """
     if not is_supported(rows, scale, region):
-        block_bytes = block_bytes if region.has_score_mod else backward_careful_bytes(block_bytes)
+        block_bytes = block_bytes if region.has_score_mod else second_pass_careful_bytes(block_bytes)
         return differentiate_heads(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
@@ -219,8 +219,7 @@ class Call:
     @lazy_property
     def factors(self) -> tuple[np.floating, np.floating, np.floating]:
         """Factors of queries, then of scores, and of the gradients of queries and keys."""
-        of_queries, _ = factors(self.scale, self.dtype)
-        return of_queries, type(of_queries)(abs(self.scale / float(of_queries))), type(of_queries)(self.scale)
+        return *natural_factors(self.scale, self.dtype), REALS[self.dtype](self.scale)
 
     @lazy_property
     def changes(self) -> Changes:
@@ -336,7 +335,7 @@ class Call:
                 dq = differentiate(
                     rows_of_head(self.rows, (*batch, head)), chunks, target, scale=self.scale,
                     region=self.variation.at(entry, head), dtype=self.dq.dtype, blocks=part.blocks,
-                    block_bytes=backward_careful_bytes(self.block_bytes), space=work, bias_sums=bias_sums,
+                    block_bytes=second_pass_careful_bytes(self.block_bytes), space=work, bias_sums=bias_sums,
                 )  # fmt: skip
             for rows in part.blocks:
                 block = slice(rows.start, rows.stop)

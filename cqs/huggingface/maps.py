@@ -51,7 +51,7 @@ def attention_maps(
 
     Notes
     -----
-    A map takes several times as long as the compiled attention of its layer, since array code computes it. The `memory`
+    A map takes about as long as the attention of its layer, and longer if it has every single weight. The `memory`
     of `register` does not limit it. Maps show weights before dropout, and have no gradients. The weights of padding
     that sees nothing are 0. Layers of a copy of the model are not recorded. Those that gradient checkpointing runs
     again are recorded again.

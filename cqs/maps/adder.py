@@ -27,7 +27,7 @@ class MapAdder:
         p = plan.problem
         self._sizes, self._dtype = bins[0].sizes, p.accumulator_dtype
         self._sums = np.zeros((*p.batch, p.n_heads, *map(len, bins)))
-        self._results = InOrder[MapResult](plan)
+        self._results, self._has_one_task = InOrder[MapResult](plan), len(plan) == 1
 
     def add(self, result: MapResult) -> None:
         """Add the result of one task.
@@ -52,5 +52,8 @@ class MapAdder:
             return np.divide(self._sums, self._sizes[:, None], out=np.empty(self._sums.shape, self._dtype))
 
     def _sum(self, result: MapResult) -> None:
+        if self._has_one_task and result.sums.shape == self._sums.shape:  # the zeros have taken no memory yet
+            self._sums = result.sums
+            return
         heads = (...,) if result.task.heads is None else result.task.heads.of_queries
         self._sums[heads][(..., *block_index(result.rows, result.columns))] += result.sums

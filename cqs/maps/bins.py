@@ -72,10 +72,28 @@ class Bins:
         """Number of tokens in each bin."""
         return np.diff(self.starts, append=self.n_tokens)
 
-    def numbers(self, tokens: Integers) -> Integers:
-        """Return the index of the bin of each token."""
-        numbers: Integers = np.searchsorted(self.starts, tokens, side="right") - 1
-        return numbers
+    def of_runs(self, runs: Iterable[range]) -> Integers:
+        """Return the bins that some runs of tokens are in. Both are in increasing order."""
+        bins = (np.arange(*self._ends(run)) for run in runs if run)
+        return distinct(np.concatenate([np.empty(0, np.int64), *bins]))[0]
+
+    def numbers(self, runs: Iterable[range], among: Integers) -> Integers:
+        """Return the bin of each token of some runs, as an index into sorted bins that include `of_runs`.
+
+        >>> Bins.of("rows", 5, 10).numbers([range(3), range(7, 9)], np.array([0, 1, 3, 4]))
+        array([0, 0, 1, 2, 3])
+        """
+        parts = [np.empty(0, np.int64)]
+        for run in filter(None, runs):  # a search for each token would take as long as its weight for one query
+            first, end = self._ends(run)
+            cuts = np.concatenate([[run.start], self.starts[first + 1 : end], [run.stop]], dtype=np.intp)
+            index = int(among.searchsorted(first))
+            parts.append(np.arange(index, index + end - first).repeat(cuts[1:] - cuts[:-1]))
+        return np.concatenate(parts)
+
+    def _ends(self, run: range) -> tuple[int, int]:
+        """Return the first bin of a run of tokens, and the one after the last."""
+        return int(self.starts.searchsorted(run.start, side="right")) - 1, int(self.starts.searchsorted(run.stop))
 
 
 def distinct(numbers: Integers) -> tuple[Integers, Integers]:

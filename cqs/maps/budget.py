@@ -1,17 +1,24 @@
 """What a map needs of memory and time, however it is cut. No tasks are created."""
 
 from dataclasses import dataclass
-from math import prod
+from math import gcd, prod
 from typing import NamedTuple, Self
 
 from cqs.maps.bins import Bins
 from cqs.maps.kernel import BINS_AT_ONCE, map_block, most_together
 from cqs.problem import DTYPES
-from cqs.schedule.block_sizes import blockwise_block
+from cqs.schedule.block_sizes import (
+    MOST_BLOCK_ROWS,
+    SPAN_BYTES,
+    blockwise_block,
+    numba_table_bytes,
+    second_pass_careful_bytes,
+)
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import mask_bytes
+from cqs.schedule.scratch import map_bytes, mask_bytes
 from cqs.schedule.settings import largest_block
-from cqs.second_pass.candidate import PassCandidate
+from cqs.schedule.teams import keeps_busy
+from cqs.second_pass.candidate import BLOCK_COSTS, PassCandidate
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
 
@@ -23,6 +30,8 @@ _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 _BIN_BYTES = 24  # its start, and its size while that is computed
 _TOKEN_BYTES = 56  # tables of the bins of a task's tokens, while they are made
 _HEAD_BYTES = 300  # the Python objects of a call
+_SLOWDOWNS = dict(zip(BLOCK_COSTS, (1.0, 1.05, 1.3), strict=True))  # of the compiled loops, by the bytes of a block
+_TABLE_SECONDS = 1e-3  # to make a table of the compiled loops, and to share it between threads
 
 
 class BinSizes(NamedTuple):
@@ -73,6 +82,7 @@ class MapCandidate(PassCandidate):
         rows, keys = sizes.bundle_rows * call.n_heads, sizes.key_tokens * call.batch * call.kv_heads
         task += self.is_staged * (rows + keys) * p.width * p.itemsize
         task += sizes.is_bundled * rows * (p.width * p.itemsize + 2 * call.itemsize)  # joined, with lse and its rest
+        task += 0 if self._is_array_code else (1 + self.has_rest) * rows * call.itemsize  # contiguous log-sum-exps
         adding = result if self.n_runs > 1 else 0  # bins with gaps between them are copied
         n_bytes = self._bytes_of_run(sizes, result, task, self._scratch_bytes(call))
         return self.bins_bytes + self.lse_bytes + self._map_bytes + adding + n_bytes
@@ -93,18 +103,27 @@ class MapCandidate(PassCandidate):
         p, sizes = self.problem, self.sizes
         read = self.is_staged * (sizes.query_rows + sizes.key_tokens) * p.width * p.itemsize
         moved = self.workers * p.n_batch_heads * (read + 3 * self._most_sums(sizes.query_rows, sizes.key_tokens) * 8)
-        return self._seconds_of_run(flops, moved)
+        if self._is_array_code:
+            return self._seconds_of_run(flops, moved)
+        return self._seconds_of_run(flops * _SLOWDOWNS[self.grain.block_bytes], moved) + self._table_seconds
 
     @property
     def relative_work(self) -> float:
-        """Array code for one matrix product and the sums of bins, relative to attention."""
-        return 2.0
+        """One matrix product and the sums of bins, relative to attention."""
+        return 2.0 if self._is_array_code else 0.7
 
     @property
     def call_parts(self) -> int:
-        """Number of heads of a task."""
+        """Number of heads of a task that are computed apart from each other."""
         p = self.problem
-        return max(prod(largest_block(p, self.grain)) * p.n_heads // p.n_kv_heads, 1)
+        n_kv_heads, shared = prod(largest_block(p, self.grain)), p.n_heads // p.n_kv_heads
+        if self._is_array_code:
+            return max(n_kv_heads * shared, 1)
+        n_rows, threads = self.sizes.call_rows, self.setting.threads
+        height = min(n_rows, p.mask.query_step or n_rows, MOST_BLOCK_ROWS)  # lower blocks have several heads
+        parts = max(n_kv_heads * -(-shared * height // MOST_BLOCK_ROWS), 1)
+        # without a budget, two tasks of 12 heads on 4 threads each are better than one on 8
+        return parts if self.setting.memory or keeps_busy(threads, parts) else gcd(threads, parts)
 
     @property
     def remedy(self) -> str:
@@ -124,9 +143,30 @@ class MapCandidate(PassCandidate):
         """Return the most sums of one head that so many tokens of a task add to."""
         return self.rows.most_of(n_queries, self.n_runs) * self.columns.most_of(n_keys, self.n_runs)
 
+    @property
+    def _table_seconds(self) -> float:
+        """Time to find out which keys the rows see, for the compiled loops. It is spent in Python."""
+        p, sizes = self.problem, self.sizes
+        if p.mask.hides_nothing:
+            return 0.0
+        n_rows = numba_table_bytes(CallShape.of(p, self.grain, sizes), self.grain.block_bytes) / SPAN_BYTES
+        return self.n_tasks * sizes.query_rows / n_rows * _TABLE_SECONDS
+
+    @property
+    def _is_array_code(self) -> bool:
+        return self.setting.kernel != "numba"
+
     def _scratch_bytes(self, call: CallShape) -> int:
-        """Bound the scratch memory of a thread: blocks of one head, or of a stack."""
-        a, block_bytes, D = call.itemsize, self.grain.block_bytes, call.width
+        """Bound the scratch memory of a thread. The compiled kernel may pass a call on to array code."""
+        block_bytes = self.grain.block_bytes
+        if self._is_array_code:
+            return self._array_bytes(call, block_bytes)
+        compiled = map_bytes(call, block_bytes, self.setting.changes_scores)
+        return max(compiled, self._array_bytes(call, second_pass_careful_bytes(block_bytes)))
+
+    def _array_bytes(self, call: CallShape, block_bytes: int) -> int:
+        """Bound the blocks of one head, or of a stack."""
+        a, D = call.itemsize, call.width
         rows, columns = blockwise_block(block_bytes)
         rows, columns = min(rows, call.n_queries), min(columns, call.n_keys)
         together = min(most_together(block_bytes), call.n_heads * max(call.n_queries, D) * max(call.n_keys, D))

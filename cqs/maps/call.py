@@ -28,7 +28,7 @@ from cqs.progress import Progress, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
-from cqs.second_pass.checks import check_lse
+from cqs.second_pass.checks import check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input
 from cqs.types import Array, Floats, InputLike
@@ -55,6 +55,7 @@ def attention_map(
     bias: Array | ALiBi | Relative | None = None,
     score_mod: Callable[..., Array] | None = None,
     sink_logits: Array | None = None,
+    kernel: str = "auto",
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
     progress: Progress = None,
@@ -86,6 +87,10 @@ def attention_map(
     mask, is_causal, scale, softcap, bias, score_mod, sink_logits
         As for `cqs.attention`. Sink logits are included in `lse`, and only used if that is computed here, or is huge.
         The weight of the sinks is missing in the sums of the rows.
+    kernel : {"auto", "numba", "blockwise"}
+        What sums the weights: compiled loops, for NumPy arrays and tensors in main memory, or array code for any
+        library. "auto" picks compiled loops where they apply, if Numba is installed. They pass a `score_mod` on to
+        array code. The log-sum-exp is computed by the default kernel of `cqs.attention` in any case.
     engine : Engine or Executor, optional
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
@@ -112,12 +117,13 @@ def attention_map(
     Warns
     -----
     RuntimeWarning
-        If a row sums to more than 1.1 with the given `lse`. Smaller sums may be right, and get no warning.
+        If a row sums to more than 1.1 with the given `lse`, or to NaN although `lse` has none. Smaller sums may be
+        right, and get no warning.
 
     Notes
     -----
-    *Cost.* 2 T S D operations and T S exponentials per head, half if causal. Array code computes them, in blocks of
-    scores of a few MiB per thread. Sums are accumulated in float64: 8 bytes for each number of the map, and for the
+    *Cost.* 2 T S D operations and T S exponentials per head, half if causal. Twice as many without `lse`. Blocks
+    take a few MiB per thread. Sums are accumulated in float64: 8 bytes for each number of the map, and for the
     part of the map that each task in flight adds to.
 
     *Numerics.* Scores are computed again, so for scores of size s, weights have an error of s units in the last place.
@@ -137,7 +143,7 @@ def attention_map(
     reported = reporting(progress, on_event)
     check_inputs(q=q, k=k)
     check_places(q=q, k=k, lse=lse)
-    check_names(strategy=strategy)
+    check_names(kernel=kernel, strategy=strategy)
     q, k, lse, numbers, sink_logits, scale, softcap = without_gradients(
         q=q, k=k, lse=lse, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap
     )
@@ -160,8 +166,7 @@ def attention_map(
             checked_sink_logits(sink_logits, problem, like)
         if is_given := lse is not None:
             check_lse(lse, problem, like)
-        setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(runner, like))
-        scheduler = Scheduler(workers, strategy, memory, setting)
+        scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, kernel))
         planning = partial(_plan, problem, scheduler, inputs, bins, computes_lse=lse is None)
         plan, held = planning(has_rest=False)
         options: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits, "engine": runner}
@@ -179,27 +184,37 @@ def attention_map(
             with budget_beside(memory, held, "for the huge log-sum-exps") as left:
                 errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)
             rest = ArrayInput(errors[..., None])
-        adder, of_rows = MapAdder(plan, bins), ArrayInput(lse[..., None])
+        adder, read = MapAdder(plan, bins), (inputs["q"], inputs["k"], ArrayInput(lse[..., None]))
         report = stack.enter_context(reported)  # only now, since two bars cannot be shown at once
         report.start(plan, effort=0.5)  # one of the two products
-        worker = MapWorker(problem, inputs["q"], inputs["k"], of_rows, bins, scores, plan.grain, report.emit, rest=rest)
+        worker = MapWorker(problem, *read, bins, scores, plan.grain, report.emit, rest=rest, kernel=plan.setting.kernel)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, counting(report, len(plan), adder.add))
         weights = adder.result()
         if is_given and rest is None:  # huge scores have sums far from 1 anyway
-            _warn_of_sums(weights)
+            _warn_of_sums(weights, lse)
         return hand_out(xp.asarray(weights, device=like.device))
 
 
-def _warn_of_sums(weights: Floats) -> None:
+def _warn_of_sums(weights: Floats, lse: Array) -> None:
     """Warn if the sums of a map show that the log-sum-exp belongs to other scores."""
     with np.errstate(all="ignore"):
-        most = np.fmax.reduce(weights.sum(axis=-1), axis=None, initial=0)
-    if most > _MOST_SUM:
+        sums = weights.sum(axis=-1)
+        most = np.fmax.reduce(sums, axis=None, initial=0)
+        if np.isnan(sums).any() and namespace_of(lse=lse).max(lse) < np.inf:  # NaN in q or k would be in `lse`, too
+            most = np.nan
+    if not most <= _MOST_SUM:
         message = f"`lse` does not fit these scores: a row of the map sums to {most:.3g}, not to 1; "
         message += "repeat the options of its call, such as `is_causal`, and never round it to 16 bits; "
         message += "or leave it out"
         warnings.warn(message, RuntimeWarning, stacklevel=4)
+
+
+def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str) -> Setting:
+    """Return the setting that the plan is made for."""
+    name = chosen_kernel(kernel, namespace_of(q=like))
+    name = name if scores is None or scores.score_mod is None else "blockwise"
+    return Setting(kernel=name, changes_scores=scores is not None, **concurrency(engine, like))
 
 
 def _plan(

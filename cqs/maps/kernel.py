@@ -2,29 +2,64 @@
 
 from collections.abc import Sequence
 from math import prod
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import is_numpy, namespace_of, on_host
-from cqs.backend.threads import advance, raise_if_stopped
+from cqs.backend.arrays import is_numpy, namespace_of, on_host, plain_arithmetic
+from cqs.backend.threads import advance, compute_threads, raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing
+from cqs.kernels.stacked import StackRegions
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.maps.bins import block_index, distinct
+from cqs.schedule import HeadBlock
 from cqs.schedule.block_sizes import blockwise_block
-from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.stacks import matrices_of
+from cqs.schedule.call_shape import SHARED_FLOPS, effort, heads_for_threads
+from cqs.schedule.stacks import Stack, grouped_stacks, is_short, matrices_of
 from cqs.schedule.task import even_cuts
-from cqs.types import Array, DType, Integers, Namespace
+from cqs.types import Array, Integers, Namespace
 
-__all__ = ["BINS_AT_ONCE", "Sums", "map_block", "most_together", "sum_weights"]
+__all__ = ["BINS_AT_ONCE", "MapArrays", "Sums", "map_block", "most_together", "sum_stacks"]
 
 Sums = npt.NDArray[np.float64]
 
 BINS_AT_ONCE = 32  # summed by one matrix product, which takes as many multiplications for each weight
+
+
+class MapArrays(NamedTuple):
+    """The arrays of a kernel call.
+
+    Parameters
+    ----------
+    q : array, `(*, h, t, D)`
+        Queries.
+    lse, rest : array, `(*, h, t, 1)`
+        Their log-sum-exps over all keys that they see, in the dtype of the scores; their rounding errors, or None.
+    keys : sequence of array, `(*, g, s, D)`
+        Runs of keys, side by side. Each of the g heads serves h / g heads of the queries.
+    row_bins, column_bins : int64, `(t,)` and `(s,)`
+        Row of `sums` for each query, and column for each key. They do not decrease, and skip none within a run.
+    sums : float64, `(*, h, r, c)`
+        Accumulator, which is changed in place.
+    """
+
+    q: Array
+    lse: Array
+    rest: Array | None
+    keys: Sequence[Array]
+    row_bins: Integers
+    column_bins: Integers
+    sums: Sums
+
+    def of_heads(self, heads: Stack, kv_heads: Stack) -> "MapArrays":
+        """Return views of some query heads and of their key heads."""
+        index, keys = (*heads, ...), [k[(*kv_heads, ...)] for k in self.keys]
+        rest = None if self.rest is None else self.rest[index]
+        return self._replace(q=self.q[index], lse=self.lse[index], rest=rest, keys=keys, sums=self.sums[index])
 
 
 def most_together(block_bytes: int) -> int:
@@ -35,52 +70,56 @@ def most_together(block_bytes: int) -> int:
 def map_block(n_rows: int, width: int, block_bytes: int) -> tuple[int, int]:
     """Return the most rows and columns of a head in a block. With few rows, more columns share the time for Python.
 
-    >>> map_block(4096, 64, BLOCK_BYTES), map_block(1, 64, BLOCK_BYTES)
+    >>> map_block(4096, 64, 2**21), map_block(1, 64, 2**21)
     ((512, 1024), (512, 4096))
     """
     rows, columns = blockwise_block(block_bytes)
     return rows, max(columns, min(most_together(block_bytes) // max(n_rows, width, 1), 4 * columns))
 
 
-def sum_weights(
-    q: Array,
-    lse: Array,
-    keys: Sequence[Array],
-    bins: tuple[Integers, Integers],
-    sums: Sums,
-    *,
-    scale: float,
-    region: Region,
-    dtype: DType,
-    block_bytes: int = BLOCK_BYTES,
-    space: Workspace | None = None,
-    rest: Array | None = None,
+def sum_stacks(
+    arrays: MapArrays, *, scale: float, region: Region, heads: HeadBlock | None, threads: int, block_bytes: int
 ) -> None:
-    """Add the weights of some queries and keys to the sums of their bins.
+    """Add the weights of some queries and keys to the sums of their bins. O(t s D) operations for each head.
 
-    Parameters
-    ----------
-    q, lse : array, `(*, h, t, D)` and `(*, h, t)`
-        Queries, and their log-sum-exps over all keys that they see. Leading axes are those of a stack of heads.
-    keys : sequence of array, `(*, g, s, D)`
-        Keys, side by side. Each of the g heads serves h / g heads of the queries.
-    bins : two of int64, `(t,)` and `(s,)`
-        Row of `sums` for each query, and column for each key. They do not decrease.
-    sums : float64, `(*, h, r, c)`
-        Accumulator, which is changed in place.
-    scale, region, dtype, block_bytes, space
-        See `cqs.backward.differentiate`. O(t s D) operations.
-    rest : array, `(*, h, t, 1)`, optional
-        Rounding errors of the log-sum-exps.
+    `heads` says which heads of the problem the arrays have; None means all. Threads share them, in stacks. See
+    `cqs.kernels.Attend` for the other arguments.
     """
-    xp = namespace_of(q=q)
+    (*shape, _, D), regions = arrays.q.shape, StackRegions(region, heads)
+
+    def work(stacks: tuple[Stack, Stack], space: Workspace) -> None:
+        with plain_arithmetic():  # applies to the current thread only
+            _sum_stack(arrays.of_heads(*stacks), scale, regions.at(stacks[0]), block_bytes, space)
+
+    with compute_threads() as pool:
+        pool.share(_stacks(shape, shape[-1] // arrays.keys[0].shape[-3], D, region, block_bytes), work, threads)
+
+
+def _stacks(
+    shape: Sequence[int], shared: int, width: int, region: Region, block_bytes: int
+) -> list[tuple[Stack, Stack]]:
+    """Cut the heads `(*B, H)` into `grouped_stacks`."""
+    (*batch, H), T, S = shape, max(region.n_rows, 1), max(region.n_columns, 1)
+    numbers, columns = most_together(block_bytes), min(map_block(T, width, block_bytes)[1], S)
+    most = min(numbers // (T * max(columns, width)), max(numbers // (columns * max(width, 1)), 1) * shared)
+    worth_a_thread = SHARED_FLOPS // max(effort(1, T, S, width), 1)
+    most = min(most, max(heads_for_threads(prod(shape), T, shared), worth_a_thread))
+    if prod(lead := region.mask.lead) > 1 and not is_short(T, S, block_bytes):
+        most = min(most, H if lead[-1] == 1 else 1)  # only heads with the same mask
+    return list(grouped_stacks((*batch, H // shared, shared), max(most, 1)))
+
+
+def _sum_stack(stack: MapArrays, scale: float, region: Region, block_bytes: int, space: Workspace) -> None:
+    """Add the weights of a stack of heads to the sums of their bins."""
+    q, lse, rest, keys, row_bins, column_bins, sums = stack
+    xp, dtype = namespace_of(q=q), lse.dtype
     for_q, for_scores = split_scale(scale)
     of_rows, most = unseeing(xp, lse), map_block(q.shape[-2], q.shape[-1], block_bytes)
-    arrays = Blocks(xp, space or Workspace())
+    arrays = Blocks(xp, space)
     for block in arrays.rows(region, range(q.shape[-2]), most[0]):
         raise_if_stopped()
         window = slice(block.start, block.stop)
-        scaled, block_lse = arrays.converted(q[..., window, :], dtype) * for_q, of_rows[..., window, None]
+        scaled, block_lse = arrays.converted(q[..., window, :], dtype) * for_q, of_rows[..., window, :]
         (*batch, h, t, D), g = scaled.shape, keys[0].shape[-3]
         matrices = matrices_of(h // g, t) if is_numpy(xp) else (1, h // g * t)  # others may copy the keys for each
         of_key_heads = xp.reshape(scaled, (*batch, g, *matrices, D))
@@ -94,8 +133,8 @@ def sum_weights(
             weights, _ = arrays.weights(scores, block_lse, region, block, pieces)
             if rest is not None:
                 weights *= xp.exp(-rest[..., window, :])
-            columns = np.concatenate([bins[1][piece.start : piece.stop] for piece in pieces])
-            _add(xp, weights, bins[0][window], columns, sums)
+            columns = np.concatenate([column_bins[piece.start : piece.stop] for piece in pieces])
+            _add(xp, weights, row_bins[window], columns, sums)
         advance(prod(scaled.shape[:-1]))
 
 

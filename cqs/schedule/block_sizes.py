@@ -32,7 +32,6 @@ __all__ = [
     "TILE_WIDTH",
     "NumbaBlock",
     "UnitShape",
-    "backward_careful_bytes",
     "backward_table_bytes",
     "blockwise_block",
     "careful_bytes",
@@ -43,6 +42,7 @@ __all__ = [
     "numpy_rows",
     "numpy_unit",
     "pairs_at_once",
+    "second_pass_careful_bytes",
     "shared_table_bytes",
     "unit_rows",
 ]
@@ -140,8 +140,8 @@ def numba_table_bytes(call: CallShape, block_bytes: int) -> int:
     return min(block_bytes, BLOCK_BYTES) // (2 if has_many_edges or _is_evaluated_for_all(call) else 8)
 
 
-def backward_careful_bytes(block_bytes: int) -> int:
-    """Return the block size in bytes for the rare cases that the compiled backward pass leaves to array code."""
+def second_pass_careful_bytes(block_bytes: int) -> int:
+    """Return the block size in bytes for the rare cases that compiled gradients and maps leave to array code."""
     return max(careful_bytes(block_bytes), min(block_bytes, _SMALL_BLOCK))
 
 

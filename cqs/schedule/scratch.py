@@ -35,7 +35,7 @@ from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import largest_cut
 
-__all__ = ["PAIR_BYTES", "UNIT_BYTES", "backward_bytes", "mask_bytes", "scratch_bytes"]
+__all__ = ["PAIR_BYTES", "UNIT_BYTES", "backward_bytes", "map_bytes", "mask_bytes", "scratch_bytes"]
 
 _BACKWARD_BUFFERS = 14  # those of `room_sizes`, the sums of keys and of values, and which pages of them are used
 _OF_A_LANE = 5  # numbers for the address of its bias in a tile, and for the bits of a boolean array
@@ -151,7 +151,7 @@ def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
 
 def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     """Bound the memory of a thread of the compiled kernel, or of the NumPy kernel, which runs after that is freed."""
-    most_lanes, a, n_heads = numba_lanes(call, block_bytes), call.itemsize, call.n_heads
+    most_lanes, a = numba_lanes(call, block_bytes), call.itemsize
     lanes = -(-min(most_lanes, call.shared * call.n_queries) // PANEL) * PANEL
     width, value_width = (-(-n // TILE_WIDTH) * TILE_WIDTH for n in (call.width, call.value_width))
     keys = min(most_lanes, MOST_NUMBA_KEYS, call.n_keys)
@@ -163,6 +163,22 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
         room += lanes * width // 2 + 3 * (keys + TILE_WIDTH) // 2 * (width + value_width)
         room += PANEL * (5 * TILE_KEYS + value_width + 3)
     room *= a
+    of_a_head = replace(call, masks_differ=False)
+    careful = _numpy(of_a_head, careful_bytes(block_bytes), changes_scores)
+    return _tables(call, block_bytes, changes_scores) + max(room, careful)
+
+
+def map_bytes(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
+    """Bound the memory of a thread of compiled maps; see `room_sizes` in `cqs.kernels.compiled.maps`."""
+    lanes = -(-min(numba_lanes(call, block_bytes), call.shared * call.n_queries) // PANEL) * PANEL
+    room = (lanes + PANEL + TILE_KEYS) * (call.width + 2 * LONGEST_VECTOR) + 3 * PANEL * TILE_KEYS
+    sorted_items = _ITEM_BYTES * min(call.n_heads * call.n_queries, MOST_ITEMS)
+    return room * call.itemsize + sorted_items + _tables(call, block_bytes, changes_scores)
+
+
+def _tables(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
+    """Bound the memory for the tables of a `cqs.kernels.numba.cut.CallCut`, on one thread."""
+    most_lanes, n_heads = numba_lanes(call, block_bytes), call.n_heads
     differ = changes_scores or call.is_evaluated  # whether heads may have changes, or random pairs, of their own
     tables = _HEAD_BYTES * n_heads * (1 + differ) + _PLACE_BYTES * call.batch * (2 + 2 * call.n_chunks)
     tables += _ITEM_BYTES * min(n_heads * call.n_queries, MOST_ITEMS)
@@ -171,8 +187,7 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += _TABLE_COPIES * numba_table_bytes(call, block_bytes) + mask_bytes(call, rows)
         tables += UNIT_BYTES * call.n_small_blocks
-    of_a_head = replace(call, masks_differ=False)
-    return tables + max(room, _numpy(of_a_head, careful_bytes(block_bytes), changes_scores))
+    return tables
 
 
 def mask_bytes(call: CallShape, rows: int) -> int:

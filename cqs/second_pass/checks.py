@@ -1,11 +1,14 @@
-"""The check of the log-sum-exp that a second pass is given."""
+"""Checks of the log-sum-exp and the kernel that a second pass is given."""
 
-from cqs.backend.arrays import namespace_of
-from cqs.errors import BackendError, DTypeError, ShapeError
+from cqs.backend.arrays import is_numpy, namespace_of
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
+from cqs.kernels.numba.modules import missing
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.types import Array
+from cqs.types import Array, Namespace
 
-__all__ = ["check_lse"]
+__all__ = ["check_lse", "chosen_kernel"]
+
+_KERNELS = "numba", "blockwise"
 
 
 def check_lse(lse: Array, problem: AttentionProblem, like: Array) -> None:
@@ -19,3 +22,14 @@ def check_lse(lse: Array, problem: AttentionProblem, like: Array) -> None:
     if dtype_name(lse) != problem.accumulator_dtype:
         raise DTypeError.of("lse", f"be of type {problem.accumulator_dtype}", dtype_name(lse), "convert it first")
     namespace_of(q=like, lse=lse)
+
+
+def chosen_kernel(name: str, xp: Namespace) -> str:
+    """Return the name of the kernel for arrays of a library, and check that a kernel given by name can be used."""
+    if name != "auto" and (not isinstance(name, str) or name not in _KERNELS):
+        rule, remedy = f"be auto or one of {', '.join(_KERNELS)}", "'auto' picks the fastest"
+        raise OptionError.of("kernel", rule, repr(name), remedy)
+    lack = missing() if is_numpy(xp) else "it takes arrays of NumPy, and tensors in main memory"
+    if name == "numba" and lack is not None:
+        raise OptionError.of("kernel", "support this call", f"'numba': {lack}", "use kernel='auto'")
+    return "blockwise" if name == "blockwise" or lack is not None else "numba"

@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-import numpy as np
 from numba import boolean, int64, types, void
 
 from cqs.kernels.numba.scores import Change
@@ -11,21 +10,20 @@ from cqs.schedule.block_sizes import TILE_KEYS
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
-from .functions import lifted_exp, tanh_and_slope
+from .functions import tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part
 from .mask_array import hide_by_array, shown_by_array
-from .number import ITEM, OWN_KIND, REAL, ROUNDED, as_real
+from .number import ITEM, OWN_KIND, REAL, as_real
 from .products import multiply, multiply_ahead, score_tile
 from .reading import ROW, TOKEN_BYTES, padded, transpose_all
+from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, change_scores
-from .vectors import LANES, VECTOR_BYTES, any_less, load, spread, store, where_less
+from .vectors import LANES, VECTOR_BYTES, load, spread, store
 
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
 _ZERO, _ONE = as_real(0), as_real(1)
-_MOST, _NAN = as_real(41), as_real(np.nan)  # exponents above this are impossible, and become NaN
-_ROUNDED, _INFINITY = as_real(ROUNDED), as_real(np.inf)
 
 
 class BackwardPanel(NamedTuple):
@@ -61,32 +59,6 @@ def _cap(tile, slopes, n_keys, n_vectors, factor, cap):
             capped, slope = tanh_and_slope(load(tile + place) * times * inverse)
             store(capped * most, tile + place)
             store(slope, slopes + place)
-
-
-@compiled(void(int64, int64, int64, REAL, int64))
-def _weigh(tile, n_keys, n_vectors, factor, lse):
-    """Turn scores into weights times 2^LIFT, so that small weights keep all their digits.
-
-    A weight above e^41 is impossible if the log-sum-exp belongs to these scores. It becomes NaN, so that array code
-    computes the rows.
-
-    Scores are usually not rounded before the log-sum-exp is subtracted. Huge ones are, as in the forward pass, since
-    their rounding error would change weights by many times.
-    """
-    zero, most, nan, huge = spread(_ZERO), spread(_MOST), spread(_NAN), spread(_ROUNDED)
-    for n in range(n_vectors):
-        offset = n * VECTOR_BYTES
-        level, times = load(lse + offset), spread(factor)
-        size = where_less(level, zero, zero - level, where_less(level, spread(_INFINITY), level, zero))
-        if any_less(huge, size):
-            first, times = where_less(huge, size, times, spread(_ONE)), where_less(huge, size, spread(_ONE), times)
-            for i in range(n_keys):
-                place = tile + i * ROW + offset
-                store(load(place) * first, place)
-        for i in range(n_keys):
-            place = tile + i * ROW + offset
-            power = load(place) * times - level
-            store(lifted_exp(where_less(most, power, nan, power)), place)
 
 
 @linked(void(int64, int64, int64, int64, int64, int64, boolean))
@@ -171,7 +143,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         hide(tile, key, n, keys, seen, n_rows, lane, n_lanes, between)
         hide_by_array(tile, shown, n_lanes)
         rounding = round_small_to_zero()
-        _weigh(tile, n, n_vectors, _ONE if change.is_made else factor, panel.lse)
+        weigh_by_lse(tile, n, n_vectors, _ONE if change.is_made else factor, panel.lse)
         round_as_before(rounding)
         _products(panel, v, keys.v_row, n, panel.douts, panel.value_depth, dtile, (dv_here, n * value_row))
         is_added = bias.place != 0

@@ -56,7 +56,18 @@ from .vectors import (
     where_less,
 )
 
-__all__ = ["FOLD_KEYS", "add_keys", "compared", "fill", "fold", "raise_tops", "rescale", "weigh"]
+__all__ = [
+    "FOLD_KEYS",
+    "access_of",
+    "add_keys",
+    "compared",
+    "fill",
+    "fold",
+    "raise_tops",
+    "rescale",
+    "tile_at",
+    "weigh",
+]
 
 FOLD_KEYS = 3072  # keys per partial sum: short sums, and short sums of those, are more accurate
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
@@ -257,13 +268,13 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
 
 
 @register_jitable
-def _tile_at(chunks, batch, head, runs, p, key, most_keys):
+def tile_at(chunks, batch, head, runs, p, key, most_keys):
     """Return the `Rows` of the keys and values of the tile that begins at number `key` of run `p`."""
     return locate(chunks, batch, runs[p, 0], head, runs[p, 1] + key, min(TILE_KEYS, most_keys, runs[p, 2] - key))
 
 
 @register_jitable
-def _access(block, rows):
+def access_of(block, rows):
     """Return how a block reads keys or values; see `readable`."""
     if are_few(block.n_lanes, block.depth):
         return HALVES_IN_PLACE
@@ -278,15 +289,15 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     Return their number, and the run and key to continue with. See `attend` for the arguments, and for the buffers in
     `room`. The runs of the block end before number `end`.
     """
-    k_rows, v_rows = _tile_at(chunks, batch, head, runs, p, key, most_keys)
+    k_rows, v_rows = tile_at(chunks, batch, head, runs, p, key, most_keys)
     n, kind, hidden = k_rows.n, runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags)
     next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
     hidden_here = hidden + key if hidden != 0 else 0
     if not (are_hidden(hidden_here, n) or array_hides_all(change, block, runs[p, 5] + key, n)):
-        k = readable(k_rows, room.keys, block.depth, _access(block, k_rows))
+        k = readable(k_rows, room.keys, block.depth, access_of(block, k_rows))
         # for few queries, a copy would take a fifth of the time
         is_cleared = not are_few(block.n_lanes, block.depth) and is_any_hidden(hidden_here, n)
-        v = readable(v_rows, room.values, block.width, COPIED if is_cleared else _access(block, v_rows))
+        v = readable(v_rows, room.values, block.width, COPIED if is_cleared else access_of(block, v_rows))
         if is_cleared:
             clear_hidden(v[0], v[1], block.width, hidden_here, n)
         round_small_to_zero()
@@ -294,7 +305,7 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
         k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
         for i in range(n_panels):
             if i == n_panels - 1 and next_p < end:
-                next_k, next_v = _tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
+                next_k, next_v = tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
                 k_ahead, v_ahead = span_of(next_k), span_of(next_v)
             _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)
     return n, next_p, next_key

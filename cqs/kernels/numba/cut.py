@@ -113,6 +113,15 @@ class CallCut:
         """
         return (round_.again() for round_ in self._kept[0]) if self._kept else self._keeping(self._made(n_threads))
 
+    def rounds_in_steps(self) -> Iterator[Round]:
+        """Yield rounds for loops that keep no sums between the tables of a block, so that no block is `Alone`."""
+        if self.variation.masks:
+            yield from self._made_of_masks()
+            return
+        for table in (table for blocks in self._together(1) for table in self.tables.of(blocks)):
+            for step in self.tables.steps(table) if isinstance(table, range) else [table]:
+                yield from rounds_of(self.heads, step)
+
     @lazy_property
     def _kept(self) -> list[list[Round | Alone]]:
         """Holds the list of all rounds once they have been made, if they are small; empty until then."""

@@ -37,7 +37,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["attend", "attend_entries", "can_scale", "factors", "missing", "refusal", "try_in_place"]
+__all__ = ["attend", "attend_entries", "can_scale", "factors", "missing", "natural_factors", "refusal", "try_in_place"]
 
 _MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
 _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller ones could make them underflow
@@ -151,6 +151,12 @@ def factors(scale: float, dtype: str = "float32") -> tuple[np.floating, np.float
         return real(copysign(2.0**exponent, scale)), real(abs(in_all) * 2.0**-exponent)
 
 
+def natural_factors(scale: float, dtype: str) -> tuple[np.floating, np.floating]:
+    """Return the same factor for the queries as `factors`, and one for the scores such that weights are powers of e."""
+    of_queries, _ = factors(scale, dtype)
+    return of_queries, REALS[dtype](abs(scale / float(of_queries)))
+
+
 def can_scale(scale: float, dtype: str = "float32") -> bool:
     """Return whether a scale can be applied without losing digits: not if it is 0, very small or very large."""
     return bool(0 < factors(scale, dtype)[1] < _MOST_FACTOR)
@@ -252,8 +258,7 @@ class _Call:
     @lazy_property
     def changes(self) -> Changes:
         """How scores are changed."""
-        of_queries, _ = factors(self.scale, self.dtype)
-        return self.cut.variation.changes(REALS[self.dtype](abs(self.scale / float(of_queries))))
+        return self.cut.variation.changes(natural_factors(self.scale, self.dtype)[1])
 
     @lazy_property
     def arrays(self) -> tuple[Integers, Integers, Integers]:

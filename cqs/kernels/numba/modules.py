@@ -19,6 +19,7 @@ _WRITABLE = "set NUMBA_CACHE_DIR to a folder that may be written to"
 _log = logging.getLogger("cqs")
 
 _PACKAGES = {"float32": "cqs.kernels.compiled", "float64": "cqs.kernels.compiled_float64"}  # by the type of all sums
+_PURPOSES = {"backward": "gradients in ", "maps": "attention maps in "}  # by module
 
 Loaded = TypeVar("Loaded")
 
@@ -86,12 +87,14 @@ def _loaded(name: str) -> ModuleType:
     """Import a module, and say so if Numba has to compile it."""
     from numba.core.event import Event, Listener, install_listener
 
+    package, _, module_name = name.rpartition(".")
+
     class Announcer(Listener):
         has_compiled = False
 
         def on_start(self, event: Event) -> None:
             self.has_compiled = True
-            _announce("float64" if name.startswith(_PACKAGES["float64"]) else "float32", name.endswith(".backward"))
+            _announce("float64" if package == _PACKAGES["float64"] else "float32", _PURPOSES.get(module_name, ""))
 
         def on_end(self, event: Event) -> None:
             pass
@@ -101,15 +104,15 @@ def _loaded(name: str) -> ModuleType:
     with install_listener("numba:compile", announcer):
         module = import_module(name)
         if announcer.has_compiled:  # compile what merges and rounds results, too, so that nobody has to wait twice
-            import_module(f"{name.rpartition('.')[0]}.merging")
-            if name.startswith(f"{_PACKAGES['float32']}."):
-                import_module(f"{_PACKAGES['float32']}.narrowing")
+            import_module(f"{package}.merging")
+            if package == _PACKAGES["float32"]:
+                import_module(f"{package}.narrowing")
         return module
 
 
 @cache  # once, not for each function
-def _announce(dtype: str, is_backward: bool) -> None:
-    target = f"for {'gradients in ' * is_backward}{dtype} and this type of processor"
+def _announce(dtype: str, purpose: str) -> None:
+    target = f"for {purpose}{dtype} and this type of processor"
     _log.warning("Numba compiles cqs %s. This takes 20 to 40 seconds, and is cached.", target)
 
 
