@@ -157,7 +157,10 @@ class Call:
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(key heads of all entries, n, 4)`."""
         is_alike = self.variation.are_alike and self.bias_sums is None
-        return heads_together(self.shape, BACKWARD_LANES // max(map(len, self.blocks)) if is_alike else 1)
+        most = BACKWARD_LANES // max(map(len, self.blocks)) if is_alike else 1
+        if self.variation.masks:  # all rows of these heads are a single part; see `cqs.backward.short_heads`
+            most = min(most, MOST_SUMMED // self.shape.n_queries)
+        return heads_together(self.shape, most)
 
     def _units(self, n_threads: int) -> list[list[Part]]:
         """Return units of work for so many threads: lists of parts that are computed one after the other."""

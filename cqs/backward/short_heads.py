@@ -31,6 +31,7 @@ from cqs.types import Array, Integers
 __all__ = ["differentiate_together"]
 
 _MOST_SHORT_PAIRS = 1 << 20  # of a short head; a longer one takes many times as long as the Python code of a call
+_MOST_SPARSE_PAIRS = 1 << 24  # the same under a block-sparse mask of its own, which shows few of them
 
 
 def differentiate_together(
@@ -53,7 +54,7 @@ def differentiate_together(
     """
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
-    variation = Variation(region, entries, rows.q.shape[:-2])
+    variation = Variation(region, entries, rows.q.shape[:-2], rows.q.shape[-3] // chunks[0].k.shape[-3])
     call = Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together)
     if (heads := _ShortHeads(call)).are_short:
         return heads.computed(threads)
@@ -70,7 +71,8 @@ class _ShortHeads:
     def are_short(self) -> bool:
         """Whether the heads are short, and a table serves enough of them for several threads."""
         call, shape = self.call, self.call.shape
-        if not 0 < shape.n_queries * shape.n_keys <= _MOST_SHORT_PAIRS:
+        is_sparse = call.variation.masks and call.variation.tabled.mask.query_step
+        if not 0 < shape.n_queries * shape.n_keys <= (_MOST_SPARSE_PAIRS if is_sparse else _MOST_SHORT_PAIRS):
             return False
         if len(call.heads) < ENOUGH_HEADS and call.sharing.threads > 1 and len(call.blocks) > 1:  # better in turns
             return False
@@ -100,7 +102,7 @@ class _ShortHeads:
     def _masks_together(self) -> int:
         """Number of masks that share a table."""
         call, n_blocks = self.call, len(self.call.blocks)
-        return min(call.variation.masks_together(self._tables, n_blocks), MOST_ITEMS // n_blocks)
+        return min(call.variation.masks_together(self._tables, call.blocks), MOST_ITEMS // n_blocks)
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
@@ -124,10 +126,11 @@ class _ShortHeads:
                 yield items_of(all_heads[cut.start : cut.stop], n_blocks), self._common_table
             return
         heads = call.heads.reshape(len(masks), -1, 4)
-        for cut in even_cuts(len(masks), max(min(self._masks_together, MOST_ITEMS // heads.shape[1]), 1)):
-            items = items_of(heads[cut.start : cut.stop].reshape(-1, 4), n_blocks)
-            items[:, BLOCKS] += np.arange(len(cut)).repeat(heads.shape[1])[:, None] * n_blocks
-            yield items, call.variation.table(masks[cut.start : cut.stop], self._tables, call.blocks)
+        most = max(min(self._masks_together, MOST_ITEMS // heads.shape[1]), 1)
+        for some, table in call.variation.tables(most, self._tables, call.blocks):
+            items = items_of(heads[some].reshape(-1, 4), n_blocks)
+            items[:, BLOCKS] += np.arange(len(heads[some])).repeat(heads.shape[1])[:, None] * n_blocks
+            yield items, table
 
     def _heads(self, items: Integers) -> Integers:
         """Return the index of each item's first head into the `(*B, H)` of the call."""

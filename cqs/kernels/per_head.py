@@ -55,10 +55,11 @@ def attend_per_head(
             return together
     G, E = chunks[0].v.shape[-3], chunks[0].v.shape[-1]
     result = Partial.empty(xp, (*batch, H, T, E), dtype_of(xp, DTYPES[dtype_name(q)].accumulator), q.device)
-    separate_heads = range(H) if prod(region.lead[-1:]) > 1 else (None,)
+    step = H // G if H > G and region.are_heads_alike(H // G) else 1
+    separate_heads = range(0, H, step) if prod(region.lead[-1:]) > 1 else (None,)
     for b in np.ndindex(*batch):
         for h in separate_heads:
-            query_heads = slice(None) if h is None else slice(h, h + 1)
+            query_heads = slice(None) if h is None else slice(h, h + step)
             kv_heads = slice(None) if h is None else slice(h // (H // G), h // (H // G) + 1)
             head_chunks = [KeyChunk(chunk.k[(*b, kv_heads, ...)], chunk.v[(*b, kv_heads, ...)]) for chunk in chunks]
             part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at(head_in_problem(heads, b, h or 0)))

@@ -25,6 +25,7 @@ from cqs.kernels.hidden import (
     window_of,
 )
 from cqs.masks import Coverage, Mask, NoMask
+from cqs.masks.algebra import are_heads_alike
 from cqs.masks.runs import MOST_GAP, merged
 from cqs.schedule import Bundle
 from cqs.scores import Scores
@@ -95,6 +96,10 @@ class Region(Axes):
     def has_score_mod(self) -> bool:
         """Whether a function of the caller changes the scores."""
         return self.scores is not None and self.scores.score_mod is not None
+
+    def are_heads_alike(self, shared: int) -> bool:
+        """Whether the `shared` query heads of each key head are known to have the same mask and scores."""
+        return are_heads_alike(self.mask, shared) and (self.scores is None or prod(self.scores.lead[-1:]) == 1)
 
     def at(self, index: tuple[int, ...]) -> Self:
         """Return the region of one batch entry and head, given as an index into `(*B, H)`."""

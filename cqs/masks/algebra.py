@@ -12,7 +12,8 @@ import numpy.typing as npt
 
 from cqs.caching import lazy_property
 from cqs.masks.bands import NoMask
-from cqs.masks.cases import Cases, count_by_cases
+from cqs.masks.blocks import Blocks
+from cqs.masks.cases import Cases, count_by_cases, counts_of_heads
 from cqs.masks.complement import OF_FIRST_KEYS, Not
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
@@ -20,7 +21,7 @@ from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.masks.spans import covered
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Or", "cases_of", "intersection", "operands_of", "outline_of"]
+__all__ = ["And", "Or", "are_heads_alike", "cases_of", "intersection", "operands_of", "outline_of"]
 
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
 _LONGEST_CHAIN = 32  # of masks that keep their brackets
@@ -96,6 +97,11 @@ class _Pair(Mask):
     def spans(self, queries: Integers, cols: range) -> Integers | None:
         """Return the one span of each query, or None if some query sees several."""
         return self.all_spans(queries, cols)[:, 0] if self.has_spans else Mask.spans(self, queries, cols)
+
+    def counts_before(self, rows: range, cols: range, cuts: Integers) -> Integers:
+        """Count the layouts of all heads together, if there are many."""
+        counts = counts_of_heads(self, cases_of(self), rows, cols, cuts)
+        return Mask.counts_before(self, rows, cols, cuts) if counts is None else counts
 
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""
@@ -321,6 +327,15 @@ def cases_of(mask: Mask) -> Cases | None:
     if isinstance(mask, Not):
         return cases.complement()
     return (cases.intersection if isinstance(mask, And) else cases.union)(parts[1], cases_of(parts[1]))
+
+
+def are_heads_alike(mask: Mask, shared: int) -> bool:
+    """Whether each group of `shared` query heads is known to have one mask, as if it were given for their key head."""
+    if math.prod(mask.lead[-1:]) == 1:
+        return True
+    if type(mask) is Blocks:
+        return mask.head_step % max(shared, 1) == 0
+    return bool(operands_of(mask)) and all(are_heads_alike(part, shared) for part in operands_of(mask))
 
 
 def intersection(masks: Sequence[Mask]) -> Mask:

@@ -1,8 +1,9 @@
 """Block-sparse masks: an array says which blocks of keys the queries of each block see."""
 
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from math import prod
+from math import gcd, prod
 from typing import Any, Self
 
 import numpy as np
@@ -12,8 +13,10 @@ from cqs.broadcasting import broadcasts, index_before_broadcast
 from cqs.checks import whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
-from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
+from cqs.masks.bands import NoMask
+from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.runs import gap_to_close, runs_around
+from cqs.masks.summed_layouts import counts_in_layouts
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -22,6 +25,7 @@ __all__ = ["Blocks"]
 _LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
 _KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
 _FEW_TURNS = 32  # edges of a row that never take long
+_COLUMNS_A_SEGMENT = 8  # of a layout, that are summed in the time that counting takes for a query or an edge
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,6 +60,7 @@ class Blocks(Mask):
     size: int | tuple[int, int]  # a pair after initialisation
     _turns: npt.NDArray[np.int32] = field(init=False, repr=False)  # see `_turns_of`
     _is_ragged: bool = field(init=False, repr=False)
+    _head_step: int = field(init=False, repr=False)
 
     __reduce__ = reduce_compactly
 
@@ -70,6 +75,7 @@ class Blocks(Mask):
         object.__setattr__(self, "layout", layout)
         object.__setattr__(self, "size", _pair(self.size))
         object.__setattr__(self, "_turns", _turns_of(layout))
+        object.__setattr__(self, "_head_step", _head_step_of(layout))
         per_row = np.count_nonzero(self._turns) / max(prod(layout.shape[:-1]), 1)
         # the queries of a block share its edges; the exponent fits blocks of 1 to 64 queries
         most = layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN
@@ -89,6 +95,11 @@ class Blocks(Mask):
     def query_step(self) -> int:
         """Number of queries of a block; 0 if the mask is evaluated."""
         return 0 if self._is_ragged else self._sizes[0]
+
+    @property
+    def head_step(self) -> int:
+        """Number of consecutive heads that have the same layout, from each multiple of it on; 0 if all do."""
+        return self._head_step if self.lead else 0
 
     @property
     def has_edges(self) -> bool:
@@ -157,6 +168,21 @@ class Blocks(Mask):
         turns = self._turns.reshape(self._turns.shape[-2:])[queries // self._sizes[0]]
         return turns * np.int64(self._sizes[1])
 
+    def segments_of_heads(
+        self, heads: Sequence[tuple[int, ...]], queries: Integers, cols: range
+    ) -> tuple[Integers, Integers, Booleans]:
+        """Return `segments_of` the queries of one head after the other, given their indices into `(*B, H)`."""
+        axes = np.array(heads, np.int64).T[len(heads[0]) - len(self.lead) :]
+        of_heads = ((axis * (n > 1)).repeat(len(queries)) for axis, n in zip(axes, self.lead, strict=True))
+        rows = *of_heads, np.tile(queries // self._sizes[0], len(heads))
+        cuts = np.zeros((len(rows[-1]), self._turns.shape[-1] + 2), np.int64)
+        cuts[:, 1:-1] = self._turns[rows]
+        cuts[:, 1:][cuts[:, 1:] == 0] = self.layout.shape[-1]  # the turns that a row does not need, and its end
+        cuts = np.minimum(np.maximum(cuts * self._sizes[1], cols.start), cols.stop)
+        starts, stops = cuts[:, :-1], cuts[:, 1:]
+        is_seen = self.layout[..., :1][rows] != np.arange(starts.shape[1]) % 2  # each turn changes it
+        return starts, stops, (starts < stops) & is_seen
+
     def classify(self, rows: range, cols: range) -> Coverage:
         """Look up the blocks that the rectangle touches."""
         touched = self._touched(rows, cols)
@@ -186,6 +212,20 @@ class Blocks(Mask):
         n_pairs = n_keys.sum() * self._sizes[0] - (n_keys[..., 0] * before_rows + n_keys[..., -1] * after_rows).sum()
         return int(n_pairs)
 
+    def counts_before(self, rows: range, cols: range, cuts: Integers) -> Integers:
+        """Count the layouts of all heads together, if there are many."""
+        counts = self.counts_under(NoMask(), rows, cols, cuts)
+        return Mask.counts_before(self, rows, cols, cuts) if counts is None else counts
+
+    def counts_under(self, rule: Mask, rows: range, cols: range, cuts: Integers) -> Integers | None:
+        """Return `counts_before` of `self & rule`; None unless that is likely to be faster than to ask each head."""
+        n_sharing = prod(np.broadcast_shapes(self.lead, rule.lead)) // max(prod(rule.lead), 1)
+        n_columns = max(len(cols) // self._sizes[1], len(cuts))
+        is_sparse = n_columns > min(n_sharing * (self._sizes[0] + self.n_edges) * _COLUMNS_A_SEGMENT, MOST_SEGMENTS)
+        if n_sharing < 2 or is_sparse or not rule.most_spans:
+            return None
+        return counts_in_layouts(self.layout, self._sizes, rule, rows, cols, cuts)
+
     def _touched(self, rows: range, cols: range) -> Booleans:
         """Return the entries of all blocks that share a pair with the rectangle."""
         if not rows or not cols:
@@ -207,6 +247,14 @@ def _pair(size: Any) -> tuple[int, int]:
         raise OptionError.of("size", "be one number, or one for queries and one for keys", repr(size), "as in `128`")
     n_queries, n_keys = (min(whole_number("size", n, 1, remedy), _LARGEST) for n in size)
     return n_queries, n_keys
+
+
+def _head_step_of(layout: Booleans) -> int:
+    """Return the greatest common divisor of the heads whose layouts differ from those of the heads before them."""
+    if prod(layout.shape[-3:-2]) <= 1:
+        return 0
+    differs = (layout[..., 1:, :, :] != layout[..., :-1, :, :]).any(axis=(*range(layout.ndim - 3), -2, -1))
+    return gcd(*(np.flatnonzero(differs) + 1).tolist())
 
 
 def _turns_of(layout: Booleans) -> npt.NDArray[np.int32]:

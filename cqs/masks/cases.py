@@ -11,10 +11,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from cqs.masks.bands import NoMask
+from cqs.masks.blocks import Blocks
 from cqs.masks.mask import MOST_SEGMENTS, Mask
 from cqs.types import Integers
 
-__all__ = ["Cases", "count_by_cases"]
+__all__ = ["Cases", "count_by_cases", "counts_of_heads"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,8 @@ def count_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range) ->
     """Return `mask.count`, in O(rows + blocks) if the mask has `cases`, and these have no blocks."""
     if cases is None or any(case.query_step for case in cases.shown) or not (rows and cols and math.prod(mask.lead)):
         return Mask.count(mask, rows, cols)
+    if (counts := counts_of_heads(mask, cases, rows, cols, np.array([cols.stop]))) is not None:
+        return int(counts[0])
     blocks, inside = cases.blocks, cases.inside
     if cases.outside is not None:
         parts = blocks & inside, ~blocks & cases.outside
@@ -66,6 +69,20 @@ def count_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range) ->
     n = max(min(MOST_SEGMENTS // of_step * blocks.query_step, MOST_SEGMENTS // of_query), 1)
     some_rows = (np.arange(first, min(first + n, rows.stop)) for first in range(rows.start, rows.stop, n))
     return sum(_count_inside(blocks, inside, queries, cols) for queries in some_rows)
+
+
+def counts_of_heads(mask: Mask, cases: Cases | None, rows: range, cols: range, cuts: Integers) -> Integers | None:
+    """Return `mask.counts_before` from the sum of the layouts of its heads; None if `Blocks.counts_under` does."""
+    if cases is None or type(cases.blocks) is not Blocks:
+        return None
+    counts, n_heads = np.zeros(len(cuts), np.int64), math.prod(mask.lead)
+    for rule, sign in zip(cases.shown, (1, -1), strict=False):
+        if (in_blocks := cases.blocks.counts_under(rule, rows, cols, cuts)) is None:
+            return None
+        counts += sign * in_blocks * (n_heads // math.prod((cases.blocks & rule).lead))
+    if cases.outside is not None:  # all that it shows, less what is inside the blocks
+        counts += cases.outside.counts_before(rows, cols, cuts) * (n_heads // math.prod(cases.outside.lead))
+    return counts
 
 
 def _count_inside(blocks: Mask, inside: Mask, queries: Integers, cols: range) -> int:

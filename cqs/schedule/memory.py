@@ -4,6 +4,7 @@ from dataclasses import dataclass, fields, replace
 from math import prod
 from typing import NamedTuple
 
+from cqs.masks.algebra import are_heads_alike
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.call_shape import CallShape
@@ -245,11 +246,13 @@ class _Call:
         return cls(shape, wide, query, key, shape.n_heads * (p.value_width + setting.n_sums) * wide)
 
     def part_bytes(self, p: AttentionProblem, setting: Setting) -> int:
-        """Return the bytes of the result of one batch entry, or one head, if a call computes these separately."""
+        """Return the bytes of the result of one batch entry, key head or head, if a call computes these apart."""
         if p.mask.is_shared and not setting.changes_scores:
             return 0
-        n_heads = self.shape.kv_heads * self.shape.shared if self.shape.batch > 1 else 1
-        return self.shape.n_queries * n_heads * (p.value_width + setting.n_sums) * self.wide
+        shape, differ = self.shape, prod(p.mask.lead[-1:]) > 1
+        n_heads = shape.shared if differ and are_heads_alike(p.mask, shape.shared) else 1
+        n_heads = shape.kv_heads * shape.shared if shape.batch > 1 else n_heads
+        return shape.n_queries * n_heads * (p.value_width + setting.n_sums) * self.wide
 
 
 def _output_bytes(p: AttentionProblem, setting: Setting) -> int:

@@ -153,15 +153,13 @@ class CallCut:
     def _masks_together(self) -> int:
         """Number of masks that share a table."""
         by_items = MOST_ITEMS * len(self.variation.masks) // (len(self.heads) * len(self.blocks))
-        return min(self.variation.masks_together(self.tables, len(self.blocks)), by_items)
+        return min(self.variation.masks_together(self.tables, self.blocks), by_items)
 
     def _made_of_masks(self) -> Iterator[Round]:
         """Yield rounds in which each batch entry, or each head, has its own mask."""
-        masks, most = self.variation.masks, self._masks_together
-        heads = self.heads.reshape(len(masks), -1, 4)
-        for n in range(0, len(masks), most):
-            table = self.variation.table(masks[n : n + most], self.tables, self.blocks)
-            yield round_of_masks(heads[n : n + most], table)
+        heads = self.heads.reshape(len(self.variation.masks), -1, 4)
+        for masks, table in self.variation.tables(self._masks_together, self.tables, self.blocks):
+            yield round_of_masks(heads[masks], table)
 
     def _made(self, n_threads: int) -> Iterator[Round | Alone]:
         if self.variation.masks:
@@ -207,7 +205,7 @@ def cut_of(
 ) -> CallCut:
     """Return the `CallCut` of queries `(*B, H, T, D)` and chunks whose values are `(*B, G, s, E)`, for any s."""
     shape = shape_of_call(q_shape, kv_shape, sizes, itemsize, region)
-    return CallCut(shape, Variation(region, entries, q_shape[:-2]), sizes, block_bytes, pieces, most_work)
+    return CallCut(shape, Variation(region, entries, q_shape[:-2], shape.shared), sizes, block_bytes, pieces, most_work)
 
 
 last_cut_of = lru_cache(maxsize=64)(cut_of)  # cached, for calls that are `worth_remembering`

@@ -4,7 +4,7 @@ A call takes about a millisecond of Python, in which the loops compute a hundred
 call even if they differ. Each has its own bias, slope, array and random pairs, and a table has blocks for each mask.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import prod
 from typing import NamedTuple
@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
+from cqs.kernels.numba.layouts import Layouts
 from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_idle_rules, without_random_pairs
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
 from cqs.kernels.numba.scores import Changes, changes_of, no_changes
@@ -20,10 +21,12 @@ from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import NoMask
+from cqs.masks.algebra import are_heads_alike
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
 from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.schedule.scratch import PAIR_BYTES
+from cqs.schedule.task import even_cuts
 from cqs.types import Booleans
 
 __all__ = ["Index", "Variation"]
@@ -58,11 +61,14 @@ class Variation:
         First head of each batch entry of the call. Empty if the region is the same for all heads; see `Region.at`.
     heads : tuple of int
         Shape `(*B, H)` of the query heads of the call.
+    shared : int
+        Number of query heads that share a key head.
     """
 
     region: Region
     entries: tuple[Index, ...]
     heads: tuple[int, ...]
+    shared: int = 1
 
     @lazy_property
     def _parts(self) -> _Parts:
@@ -70,7 +76,8 @@ class Variation:
         region, array = without_array(region, prod(self.heads))
         mask, masks = region.mask, self.entries
         if masks and prod(mask.lead[-1:]) > 1:
-            masks = tuple((*batch, first + h) for *batch, first in masks for h in range(self.heads[-1]))
+            heads = range(0, self.heads[-1], self.shared if are_heads_alike(mask, self.shared) else 1)
+            masks = tuple((*batch, first + h) for *batch, first in masks for h in heads)
         if masks and (len(masks) == 1 or prod(mask.lead) == 1):
             region, masks = replace(region, mask=mask.at(masks[0])), ()
         region, hidden_keys = without_hidden_keys(region)
@@ -94,17 +101,23 @@ class Variation:
     @property
     def common(self) -> Region:
         """The region by which rows are cut into blocks, which are the same for all heads."""
-        return replace(self.tabled, mask=NoMask()) if self.masks else self.tabled
+        if not self.masks:
+            return self.tabled
+        return replace(self.tabled, mask=NoMask() if self._layouts is None else self._layouts.layout)
+
+    @lazy_property
+    def _layouts(self) -> Layouts | None:
+        return Layouts.of(self.tabled)
 
     @property
     def are_alike(self) -> bool:
-        """Whether the heads of a batch entry have the same mask and scores."""
-        return not self.entries or prod(self.region.lead[-1:]) == 1
+        """Whether the heads that share a key head have the same mask and scores."""
+        return not self.entries or self.region.are_heads_alike(self.shared)
 
     @property
     def are_masks_alike(self) -> bool:
-        """Whether the heads of a batch entry differ at most in their biases."""
-        return not self.entries or prod(self.region.mask.lead[-1:]) == 1
+        """Whether the heads that share a key head differ at most in their biases."""
+        return not self.entries or are_heads_alike(self.region.mask, self.shared)
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""
@@ -123,20 +136,34 @@ class Variation:
             heads[:, -1] += np.tile(np.arange(self.heads[-1]), len(self.entries))
         return changes_of(self.tabled, self._parts.random, self._parts.array, heads, factor)
 
-    def masks_together(self, tables: BlockTables, n_blocks: int) -> int:
-        """Return how many of `masks` fit in one table within the limits of `tables`; 0 if not even one does."""
+    def masks_together(self, tables: BlockTables, blocks: Sequence[range]) -> int:
+        """Return how many of `masks` can be analysed together within the limits of `tables`; 0 if none can."""
         region = self.tabled
         if not tables.takes_all_keys or region.n_columns == 0:
             return 0
         if region.mask.has_spans:
             return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)
+        if self._layouts is not None and (n := self._layouts.masks_together(blocks, tables.most_bytes)):
+            return n
         most_pairs = _MOST_OF_BLOCKS if region.mask.query_step else _MOST_EVALUATED
         most_keys = min(_KEYS_OF_ONE_ROW if region.n_rows == 1 else _MOST_KEYS, self._evaluated_together(tables))
         if region.n_rows * region.n_columns > most_pairs or region.n_columns > most_keys:
             return 0
-        return tables.most_bytes // bytes_of_pairs(region, n_blocks)
+        return tables.most_bytes // bytes_of_pairs(region, len(blocks))
 
-    def table(self, masks: Sequence[Index], tables: BlockTables, blocks: Sequence[range]) -> Tables:
+    def tables(self, most: int, tables: BlockTables, blocks: Sequence[range]) -> Iterator[tuple[slice, Tables]]:
+        """Yield parts of `masks`, and a table with all blocks of rows for each. `most` is up to `masks_together`."""
+        layouts = self._layouts if self._layouts and self._layouts.masks_together(blocks, tables.most_bytes) else None
+        for cut in even_cuts(len(self.masks), most):
+            masks = self.masks[cut.start : cut.stop]
+            if layouts is None:
+                yield slice(cut.start, cut.stop), self._table(masks, tables, blocks)
+                continue
+            for some, table in layouts.tables(masks, blocks, tables.most_bytes):
+                yield slice(cut.start + some.start, cut.start + some.stop), table
+                del table  # before the next is made
+
+    def _table(self, masks: Sequence[Index], tables: BlockTables, blocks: Sequence[range]) -> Tables:
         """Return the table of what blocks of rows see under some of `masks`, one mask after the other."""
         region = self.tabled
         if not region.mask.has_spans:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from math import copysign, e, frexp, log2
+from math import copysign, e, frexp, log2, prod
 from typing import Self
 
 import numpy as np
@@ -225,7 +225,7 @@ class _Call:
     def _plain_of(self, entry: int, head: int) -> numpy_threads.Call:
         """Return `plain`, and keep it for the next blocks with the same mask and scores."""
         variation, thread = self.cut.variation, threading.get_ident()
-        place = entry if variation.entries else 0, 0 if variation.are_alike else head
+        place = entry if variation.entries else 0, head if prod(variation.region.lead[-1:]) > 1 else 0
         if thread not in self._last_plain or self._last_plain[thread][0] != place:
             self._last_plain[thread] = place, self.plain(*place)
         return self._last_plain[thread][1]

@@ -19,7 +19,7 @@ from cqs.masks.cases import Cases
 from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.types import Booleans, Integers
 
-__all__ = ["StepBytes", "step_bytes", "tables_of_steps"]
+__all__ = ["Seen", "StepBytes", "are_rows_alike", "pieces_of", "segments_met", "step_bytes", "tables_of_steps"]
 
 _MOST_TABLES = 3  # that the temporary memory for many layers may be as large as
 _ROWS_AT_ONCE = 1024  # whose bounds are written together
@@ -41,12 +41,12 @@ def step_bytes(region: Region) -> StepBytes | None:
     of_row = _row_bytes(cases)
     n_segments = cases.blocks.edges(np.zeros(1, np.int64)).shape[1] + 1  # each takes as much as a row
     n_cuts = len(region.keys) - 1
-    if _are_rows_alike(cases):
+    if are_rows_alike(cases):
         return StepBytes(0, *[(1 + n_segments + n_cuts) * of_row] * 2)
     return StepBytes(of_row, (n_segments + n_cuts) * of_row, n_segments * of_row + n_cuts * SPAN_BYTES)
 
 
-def _are_rows_alike(cases: Cases) -> bool:
+def are_rows_alike(cases: Cases) -> bool:
     """Whether the mask has nothing but blocks, so that one row of each answers for all."""
     return cases.inside.hides_nothing and cases.outside is None
 
@@ -76,7 +76,7 @@ def tables_of_steps(
     step = cases.blocks.query_step
     if ((step or region.foreign) and np.any(np.diff(runs))) or (step and np.any(np.diff(tokens // step))):
         return None
-    heights = np.ones(len(ends), np.int64) if _are_rows_alike(cases) else ends[:, 1] - ends[:, 0]  # that are asked
+    heights = np.ones(len(ends), np.int64) if are_rows_alike(cases) else ends[:, 1] - ends[:, 0]  # that are asked
     if n_layers(cases) > FEW_LAYERS and _row_bytes(cases) * heights.sum() > _MOST_TABLES * most_bytes:
         return None
     places = np.cumsum(heights) - heights
@@ -87,13 +87,14 @@ def tables_of_steps(
         return None
     spans, are_inside = layers
     some, every = hulls_of(spans, places)
-    pieces = _pieces(region, runs[:, 0], _met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some), every)
+    met = segments_met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some)
+    pieces = pieces_of(region, runs[:, 0], met, every)
     n_bytes = 2 * np.int32().itemsize * heights * np.bincount(pieces.block[pieces.is_bounded], minlength=len(blocks))
     if n_bytes.max() > most_bytes:
         return None
     is_long = np.bincount(pieces.block, pieces.last - pieces.first, len(blocks)) > most_keys
     n_bytes[is_long] = most_bytes + 1  # so that it is alone
-    seen, groups = _Seen(region, ends, places, spans, pieces), groups_up_to(n_bytes, most_bytes)
+    seen, groups = Seen(region, ends, places, spans, pieces), groups_up_to(n_bytes, most_bytes)
     return (blocks[some.start] if is_long[some.start] else seen.table(some) for some in groups)
 
 
@@ -109,7 +110,7 @@ class _Pieces(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
+class Seen:
     """What blocks of rows see. `ends` are their first rows and stops, and `places` their first rows in `spans`."""
 
     region: Region
@@ -149,7 +150,7 @@ def _of_equal_height(heights: Integers) -> Iterator[Integers]:
         yield from (indices[n : n + step] for n in range(0, len(indices), step))
 
 
-def _met(
+def segments_met(
     segments: tuple[Integers, Integers, Booleans], are_inside: list[bool], some: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
     """Return block, layer, start and stop of each part of a segment that a layer meets, in the order of segments.
@@ -166,8 +167,8 @@ def _met(
     return block.astype(np.int32), layer.astype(np.int32), starts, stops
 
 
-def _pieces(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> _Pieces:
-    """Cut what `_met` returns at the ends of chunks, and leave out what other tasks own.
+def pieces_of(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> _Pieces:
+    """Cut what `segments_met` returns at the ends of chunks, and leave out what other tasks own.
 
     `runs` are the runs of queries that the blocks belong to. `every` is the second of the `hulls_of`.
     """
