@@ -1,10 +1,15 @@
 """Arrays whose axes of length 1 stand for all: their shapes, their indices, and views without the repetitions."""
 
 from collections.abc import Sequence
+from math import gcd
+from typing import Any
 
-from cqs.types import Array
+import numpy as np
+import numpy.typing as npt
 
-__all__ = ["broadcasts", "index_before_broadcast", "part_of", "unexpanded"]
+from cqs.types import Array, Integers
+
+__all__ = ["broadcasts", "index_before_broadcast", "indices_before_broadcast", "part_of", "repeats_along", "unexpanded"]
 
 
 def broadcasts(shape: Sequence[int], full: Sequence[int]) -> bool:
@@ -45,3 +50,21 @@ def unexpanded(array: Array) -> Array:
     """
     strides = array.strides if hasattr(array, "strides") else array.stride()
     return array[(*(slice(None if stride else 1) for stride in strides), ...)]
+
+
+def indices_before_broadcast(indices: Sequence[tuple[int, ...]], shape: tuple[int, ...]) -> list[Integers]:
+    """Return `index_before_broadcast` of n indices, as an array `(n, 1)` for each axis of the shape."""
+    axes = np.array(indices, np.int64).T[len(indices[0]) - len(shape) :]
+    return [axis[:, None] * (n > 1) for axis, n in zip(axes, shape, strict=True)]
+
+
+def repeats_along(array: npt.NDArray[Any], axis: int) -> int:
+    """Return the largest n such that an array only changes at multiples of n along a negative axis; 0 if it never does.
+
+    >>> repeats_along(np.array([7, 7, 7, 7, 3, 3, 5, 5]), -1)
+    2
+    """
+    if array.ndim < -axis or array.shape[axis] <= 1:
+        return 0
+    parts = array.swapaxes(axis, 0)
+    return gcd(*(np.flatnonzero((parts[1:] != parts[:-1]).any(axis=tuple(range(1, array.ndim)))) + 1).tolist())

@@ -1,4 +1,4 @@
-"""Heads with block-sparse layouts of their own share calls, tables and counts, and get the results of the formula."""
+"""Heads with block-sparse layouts or windows of their own share calls, tables and counts, and get exact results."""
 
 import tracemalloc
 from collections import Counter
@@ -15,13 +15,14 @@ import cqs
 from cqs.engines import LocalEngine
 from cqs.kernels.numba.layouts import Layouts
 from cqs.kernels.numba.seen import BlockTables
-from cqs.masks import Blocks, Causal, KeyLengths, Mask, Sinks, SlidingWindow
+from cqs.masks import Blocks, Causal, KeyLengths, Mask, Ranges, Sinks, SlidingWindow
 from cqs.masks.algebra import are_heads_alike
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
 B, H, G = 3, 4, 2
 LENGTHS = np.array([0.0, 0.6, 1.0])  # of the entries, as shares of the keys
+WINDOWS = (1000, 1)  # as a size of blocks, it stands for a window of each head
 RULES = {  # each is applied to masks, and to boolean arrays
     "alone": lambda blocks, causal, window, sinks, lengths: blocks,
     "causal": lambda blocks, causal, window, sinks, lengths: blocks & causal,
@@ -37,15 +38,20 @@ def masked(rule: str, lead: tuple[int, ...], T: int, S: int, size: tuple[int, in
     layout = np.random.default_rng(T + S).random((*lead, -(-T // size[0]), -(-S // size[1]))) < 0.3
     layout = layout.repeat(H // G, axis=-3) if lead[-1:] == (G,) else layout
     (i, j), n, offset = np.ogrid[:T, :S], (LENGTHS * S).astype(int), S - T
-    mask = RULES[rule](Blocks(layout, size), Causal(offset), SlidingWindow(9, offset=offset), Sinks(2), KeyLengths(n))
-    blocks, causal = layout[..., i // size[0], j // size[1]], j <= i + offset
+    own, blocks = Blocks(layout, size), layout[..., i // size[0], j // size[1]]
+    if size == WINDOWS:
+        starts = i[:, 0] + offset - 40 * layout[..., 0, :5].sum(axis=-1, keepdims=True)
+        own, blocks = Ranges(starts, i[:, 0] + offset), (starts[..., None] <= j) & (j < i + offset)
+    mask = RULES[rule](own, Causal(offset), SlidingWindow(9, offset=offset), Sinks(2), KeyLengths(n))
+    causal = j <= i + offset
     return mask, RULES[rule](blocks, causal, causal & (j >= i + offset - 9), j < 2, j < n[:, None, None, None])
 
 
 @st.composite
 def masks(draw: st.DrawFn) -> tuple[Mask, np.ndarray]:
     S = draw(st.integers(1, 260))
-    T, size = draw(st.sampled_from([1, 3, 40, S, S])), draw(st.sampled_from([(1, 16), (16, 16), (20, 7), (64, 100)]))
+    T = draw(st.sampled_from([1, 3, 40, S, S]))
+    size = draw(st.sampled_from([(1, 16), (16, 16), (20, 7), (64, 100), WINDOWS]))
     lead = draw(st.sampled_from([(B, H), (B, G), (G,), (H,), (B, 1), ()]))
     return masked(draw(st.sampled_from(list(RULES))), lead, T, S, size)
 
@@ -77,13 +83,13 @@ def test_counts_are_those_of_the_pairs(masks: tuple[Mask, np.ndarray], data: st.
     assert mask.count(rows, cols) == expected[-1]
 
 
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize(("rule", "size"), [*((rule, (64, 128)) for rule in RULES), ("union", WINDOWS)], ids=str)
 @pytest.mark.parametrize(("heads", "T", "S"), [(H, 1, 20_000), (G, 1, 20_000), (G, 300, 300)])
-def test_no_head_gets_a_table_of_its_own(rule: str, heads: int, T: int, S: int, monkeypatch) -> None:
+def test_no_head_gets_a_table_of_its_own(rule: str, size: Any, heads: int, T: int, S: int, monkeypatch) -> None:
     seen, tables = Counter[str](), Layouts.tables
     monkeypatch.delattr(BlockTables, "of")
     monkeypatch.setattr(Layouts, "tables", lambda *args: seen.update(calls=1, masks=len(args[1])) or tables(*args))
-    (q, k, v), (mask, pairs) = inputs(T, S), masked(rule, (B, heads), T, S, (64, 128))
+    (q, k, v), (mask, pairs) = inputs(T, S), masked(rule, (B, heads), T, S, size)
     out, lse = cqs.attention(q, k, v, mask=mask, workers=1, return_lse=True)
     cqs.attention_backward(q, q, k, v, out, lse, mask=mask, workers=1)
     assert seen["calls"] <= 4
@@ -98,7 +104,7 @@ def test_plans_count_no_head_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
-@pytest.mark.parametrize("size", [(1, 64), (64, 64)], ids=str)
+@pytest.mark.parametrize("size", [(1, 64), (64, 64), WINDOWS], ids=str)
 def test_each_key_head_keeps_its_layout_where_hidden_values_are_nan(kernel: str, size: tuple[int, int]) -> None:
     (q, k, v), (mask, pairs) = inputs(64, 3000), masked("union", (B, G), 64, 3000, size)
     clean, v[..., -1, :] = v.copy(), np.nan

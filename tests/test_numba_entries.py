@@ -143,7 +143,7 @@ def test_there_may_be_no_entries_and_no_queries(B: int, T: int) -> None:
 @pytest.mark.usefixtures("arrays_become_tables")
 def test_what_cannot_share_a_call_is_computed_one_by_one(calls: list[Any]) -> None:
     q, k, v = inputs(3, 2, 2, 520, 520)
-    union = KeyLengths([10, 20, 30]) | SlidingWindow(3)  # with a gap between them, and too large to evaluate
+    union = KeyLengths([10, 20, 30]) | Dense(np.eye(520, dtype=bool))  # too large to evaluate
     for options in ({"mask": union}, {"mask": KeyLengths([10, 20, 30]), "scale": 0.0}):
         assert_exact(cqs.attention(q, k, v, **options), q, k, v, **options)
     array = RNG.random((3, 1, 520, 520)) < 0.5

@@ -17,6 +17,7 @@ from cqs.masks.cases import Cases, count_by_cases, counts_of_heads
 from cqs.masks.complement import OF_FIRST_KEYS, Not
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
+from cqs.masks.ranges import Ranges
 from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.masks.spans import covered
 from cqs.types import Booleans, Integers
@@ -333,7 +334,7 @@ def are_heads_alike(mask: Mask, shared: int) -> bool:
     """Whether each group of `shared` query heads is known to have one mask, as if it were given for their key head."""
     if math.prod(mask.lead[-1:]) == 1:
         return True
-    if type(mask) is Blocks:
+    if type(mask) is Blocks or type(mask) is Ranges:
         return mask.head_step % max(shared, 1) == 0
     return bool(operands_of(mask)) and all(are_heads_alike(part, shared) for part in operands_of(mask))
 

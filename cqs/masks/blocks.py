@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from math import gcd, prod
+from math import prod
 from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
 
-from cqs.broadcasting import broadcasts, index_before_broadcast
+from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.checks import whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.masks.arbitrary import booleans_of, is_traced
@@ -75,7 +75,7 @@ class Blocks(Mask):
         object.__setattr__(self, "layout", layout)
         object.__setattr__(self, "size", _pair(self.size))
         object.__setattr__(self, "_turns", _turns_of(layout))
-        object.__setattr__(self, "_head_step", _head_step_of(layout))
+        object.__setattr__(self, "_head_step", repeats_along(layout, -3))
         per_row = np.count_nonzero(self._turns) / max(prod(layout.shape[:-1]), 1)
         # the queries of a block share its edges; the exponent fits blocks of 1 to 64 queries
         most = layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN
@@ -172,8 +172,7 @@ class Blocks(Mask):
         self, heads: Sequence[tuple[int, ...]], queries: Integers, cols: range
     ) -> tuple[Integers, Integers, Booleans]:
         """Return `segments_of` the queries of one head after the other, given their indices into `(*B, H)`."""
-        axes = np.array(heads, np.int64).T[len(heads[0]) - len(self.lead) :]
-        of_heads = ((axis * (n > 1)).repeat(len(queries)) for axis, n in zip(axes, self.lead, strict=True))
+        of_heads = (axis.repeat(len(queries)) for axis in indices_before_broadcast(heads, self.lead))
         rows = *of_heads, np.tile(queries // self._sizes[0], len(heads))
         cuts = np.zeros((len(rows[-1]), self._turns.shape[-1] + 2), np.int64)
         cuts[:, 1:-1] = self._turns[rows]
@@ -247,14 +246,6 @@ def _pair(size: Any) -> tuple[int, int]:
         raise OptionError.of("size", "be one number, or one for queries and one for keys", repr(size), "as in `128`")
     n_queries, n_keys = (min(whole_number("size", n, 1, remedy), _LARGEST) for n in size)
     return n_queries, n_keys
-
-
-def _head_step_of(layout: Booleans) -> int:
-    """Return the greatest common divisor of the heads whose layouts differ from those of the heads before them."""
-    if prod(layout.shape[-3:-2]) <= 1:
-        return 0
-    differs = (layout[..., 1:, :, :] != layout[..., :-1, :, :]).any(axis=(*range(layout.ndim - 3), -2, -1))
-    return gcd(*(np.flatnonzero(differs) + 1).tolist())
 
 
 def _turns_of(layout: Booleans) -> npt.NDArray[np.int32]:

@@ -1,14 +1,14 @@
 """Masks that give each query its own range of keys, such as those of the last hour."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from math import prod
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from cqs.broadcasting import broadcasts, index_before_broadcast
+from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
@@ -56,6 +56,7 @@ class Ranges(Mask):
 
     starts: npt.NDArray[Any] | int  # arrays of int64 of the same shape after initialisation
     stops: npt.NDArray[Any] | int
+    _head_step: int = field(init=False, repr=False)
 
     __reduce__ = reduce_compactly
 
@@ -67,11 +68,12 @@ class Ranges(Mask):
             rule, remedy = f"broadcast with `starts`, of shape {starts.shape}", "give a start and a stop for each query"
             raise ShapeError.of("stops", rule, f"shape {stops.shape}", remedy) from None
         bounds.flags.writeable = False
-        self._set(*bounds)
+        self._set(bounds[0], bounds[1], repeats_along(bounds, -2) if bounds.ndim > 2 else 0)
 
-    def _set(self, starts: Integers, stops: Integers) -> None:
+    def _set(self, starts: Integers, stops: Integers, head_step: int) -> None:
         object.__setattr__(self, "starts", starts)
         object.__setattr__(self, "stops", stops)
+        object.__setattr__(self, "_head_step", head_step)
 
     @property
     def _bounds(self) -> tuple[Integers, Integers]:
@@ -94,6 +96,11 @@ class Ranges(Mask):
         return self._bounds[0].shape[:-1]
 
     @property
+    def head_step(self) -> int:
+        """Number of consecutive heads that have the same ranges, from each multiple of it on; 0 if all do."""
+        return self._head_step if self.lead else 0
+
+    @property
     def has_spans(self) -> bool:
         """True: they are the ranges."""
         return True
@@ -114,7 +121,7 @@ class Ranges(Mask):
     def _with(self, starts: Integers, stops: Integers) -> "Ranges":
         """Return a mask with other views of the arrays."""
         mask = object.__new__(Ranges)
-        mask._set(starts, stops)
+        mask._set(starts, stops, self._head_step)
         return mask
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
@@ -137,6 +144,11 @@ class Ranges(Mask):
         """Return the part of each range that is in `cols`."""
         starts, stops = self._of_one_head
         return clipped(starts[queries], stops[queries], cols)
+
+    def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
+        """Look up the ranges of all these heads at once."""
+        starts, stops = (x[(*indices_before_broadcast(entries, self.lead), queries[None])] for x in self._bounds)
+        return np.broadcast_to(clipped(starts, stops, cols), (2, len(entries), len(queries)))
 
     def count(self, rows: range, cols: range) -> int:
         """Sum the lengths of the ranges. O(rows) for each head."""

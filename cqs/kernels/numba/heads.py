@@ -103,11 +103,11 @@ class Variation:
         """The region by which rows are cut into blocks, which are the same for all heads."""
         if not self.masks:
             return self.tabled
-        return replace(self.tabled, mask=NoMask() if self._layouts is None else self._layouts.layout)
+        return replace(self.tabled, mask=NoMask() if self._layouts is None else self._layouts.cases.blocks)
 
     @lazy_property
     def _layouts(self) -> Layouts | None:
-        return Layouts.of(self.tabled)
+        return Layouts.of(self.tabled, self.masks[0])
 
     @property
     def are_alike(self) -> bool:

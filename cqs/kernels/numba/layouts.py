@@ -1,66 +1,69 @@
-"""Tables of many heads that each have a block-sparse layout of their own, as when each chooses pages of a cache.
+"""Tables of many heads that each have a block-sparse layout of their own, or several spans of keys.
 
 A table takes as long to make as a query takes for thousands of keys. So the blocks of rows of many heads are analysed
 together, as `steps` does for those of one.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Self
 
 import numpy as np
 
 from cqs.broadcasting import index_before_broadcast
-from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, n_layers
+from cqs.kernels.numba.heights import are_scattered
+from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, n_layers
 from cqs.kernels.numba.steps import Seen, are_rows_alike, pieces_of, segments_met
 from cqs.kernels.numba.tables import Tables, groups_up_to
 from cqs.kernels.region import Region
-from cqs.masks import Blocks, Mask
-from cqs.masks.algebra import cases_of
+from cqs.masks import And, Blocks, Mask, NoMask, Or
 from cqs.masks.cases import Cases
-from cqs.schedule.block_sizes import LONGEST_VECTOR, SPAN_BYTES
-from cqs.types import Integers
+from cqs.masks.spans import covered
+from cqs.schedule.block_sizes import PANEL, SPAN_BYTES
+from cqs.types import Booleans, Integers
 
 __all__ = ["Layouts"]
 
 _BOUNDS_BYTES = 8  # of a row that sees part of a piece
+_FEW_ROWS = 16  # of a block; tables of many lower ones take long, whatever the number of heads
 
 _Heads = Sequence[tuple[int, ...]]  # indices into `(*B, H)`
 
 
 @dataclass(frozen=True, eq=False)
 class Layouts:
-    """A region whose mask differs between heads or entries, and consists of one `Blocks` and rules with few spans."""
+    """A region whose mask differs between heads or entries: rules with a few spans, and at most one `Blocks`."""
 
     region: Region
-    layout: Blocks
     cases: Cases
 
     @classmethod
-    def of(cls, region: Region) -> Self | None:
-        """Return None for other masks, and for many rows in blocks that are lower than a vector."""
-        cases = cases_of(region.mask)
-        if cases is None or type(cases.blocks) is not Blocks or n_layers(cases) > FEW_LAYERS:
+    def of(cls, region: Region, head: tuple[int, ...]) -> Self | None:
+        """Return None for other masks, and if neighbouring rows of this head may see very different keys."""
+        cases = layered_cases(region)
+        if cases is None or type(cases.blocks) not in (Blocks, NoMask) or n_layers(cases) > FEW_LAYERS:
             return None
-        if not all(case.has_spans or (case.most_spans and not case.arrays) for case in cases.shown):
+        if not all(case.most_spans for case in cases.shown) or 0 < cases.blocks.query_step < _FEW_ROWS < region.n_rows:
             return None
-        is_in_order = all(one.stop <= other.start for one, other in pairwise(region.keys))
-        are_low = cases.blocks.query_step < LONGEST_VECTOR < region.n_rows
-        return cls(region, cases.blocks, cases) if is_in_order and not are_low else None
+        if any(one.stop > other.start for one, other in pairwise(region.keys)):
+            return None
+        of_head = (replace(region, mask=case.at(head)) for case in cases.shown if case.arrays and region.n_rows > 1)
+        return None if any(are_scattered(x, PANEL) for x in of_head) else cls(region, cases)
 
     def masks_together(self, blocks: Sequence[range], most_bytes: int) -> int:
-        """Return how many masks `tables` may get; 0 if one may be too large, or a block has rows of several runs."""
+        """Return how many masks `tables` may get; 0 if one may be too large, or a block has runs that differ."""
         region, cases, n_cuts = self.region, self.cases, len(self.region.keys) - 1
-        if len(region.queries) > 1 and np.diff(region.runs_of(np.array([(x[0], x[-1]) for x in blocks]))).any():
+        do_runs_differ = len(region.queries) > 1 and (region.foreign or cases.blocks.query_step)
+        if do_runs_differ and np.diff(region.runs_of(np.array([(x[0], x[-1]) for x in blocks]))).any():
             return 0
         n_rows = len(blocks) if are_rows_alike(cases) else region.n_rows
-        most_pieces = n_layers(cases) * (self.layout.n_edges // 2 + 1 + n_cuts)  # of a block
+        most_pieces = n_layers(cases) * (cases.blocks.n_edges // 2 + 1 + n_cuts)  # of a block
         of_row = SPAN_BYTES * -(-n_layers(cases) // 2)  # as in `step_bytes`
         if n_rows * max(most_pieces * _BOUNDS_BYTES, of_row) > most_bytes:
             return 0
         own_rows = 0 if all(case.is_shared for case in cases.shown) else n_rows
-        return most_bytes // (of_row * (len(blocks) * (self.layout.n_edges + 2 + n_cuts) + own_rows))
+        return most_bytes // (of_row * (len(blocks) * (cases.blocks.n_edges + 2 + n_cuts) + own_rows))
 
     def tables(self, masks: _Heads, blocks: Sequence[range], most_bytes: int) -> Iterator[tuple[range, Tables]]:
         """Yield tables with all blocks of rows for some of the masks, and the positions of these masks.
@@ -78,12 +81,19 @@ class Layouts:
         spans, all_places = np.concatenate(of_cases, axis=1), np.arange(len(distinct))[:, None] * len(queries) + places
         chosen = (of_masks[:, None] * n + np.arange(n)).ravel()
         some, every = (hull[..., chosen] for hull in hulls_of(spans, all_places.ravel()))
-        met = segments_met(self.layout.segments_of_heads(masks, queries[places], region.key_hull), are_inside, some)
+        met = segments_met(self._segments(masks, queries[places]), are_inside, some)
         pieces = pieces_of(region, np.tile(region.runs_of(ends[:, 0]), len(masks)), met, every)
         n_bounded = np.bincount(pieces.block[pieces.is_bounded], minlength=len(chosen)).reshape(-1, n)
         seen = Seen(region, np.tile(ends, (len(masks), 1)), all_places.ravel()[chosen], spans, pieces)
         groups = groups_up_to(_BOUNDS_BYTES * n_bounded @ heights, most_bytes)
         return ((group, seen.table(range(group.start * n, group.stop * n))) for group in groups)
+
+    def _segments(self, masks: _Heads, queries: Integers) -> tuple[Integers, Integers, Booleans]:
+        """Return the keys inside and outside of the layout, for the queries of one mask after the other."""
+        blocks, cols = self.cases.blocks, self.region.key_hull
+        if isinstance(blocks, Blocks):
+            return blocks.segments_of_heads(masks, queries, cols)
+        return blocks.segments_of(np.tile(queries, len(masks)), cols)
 
     def _with_distinct_rules(self, masks: _Heads) -> tuple[_Heads, Integers]:
         """Return the masks that differ in more than the layout, and for each mask the position of its like in these."""
@@ -96,4 +106,7 @@ def _spans(case: Mask, heads: _Heads, queries: Integers, cols: range) -> Integer
     """Return `all_spans` for the queries of one head after the other."""
     if case.has_spans:
         return case.spans_of(heads, queries, cols).reshape(2, 1, -1)
+    if isinstance(case, And | Or):
+        spans = np.concatenate([_spans(part, heads, queries, cols) for part in (case.left, case.right)], axis=1)
+        return covered(spans, times=2 if isinstance(case, And) else 1)
     return np.concatenate([case.at(head).all_spans(queries, cols) for head in heads], axis=2)

@@ -20,6 +20,7 @@ __all__ = ["without_array", "without_hidden_keys", "without_idle_rules", "withou
 
 _NO_KEYS = np.empty(0, bool)
 _SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
+_FEW_ROWS = 16  # as when several tokens are decoded at a time
 _TABLE_READINGS = 2  # making tables takes as long as this many heads take to read the array
 _ROW_PAIRS = 30_000  # and for each row, as long as reading this many pairs
 _SAMPLES, _STEP = 34, 21  # Fibonacci numbers, whose lattice spreads samples evenly
@@ -81,7 +82,7 @@ def _is_worth_reading(mask: Dense, region: Region, n_heads: int) -> bool:
     """
     is_short = region.n_rows * region.n_columns <= _SHORT_PAIRS
     if mask.array.strides[-2] == 0:  # `without_hidden_keys` is better: hidden values are cleared, and NaN costs nothing
-        return is_short and region.n_rows == 1 and prod(mask.lead[-1:]) > 1  # but it would need a call for each head
+        return is_short and region.n_rows <= _FEW_ROWS and prod(mask.lead[-1:]) > 1  # but needs a call for each head
     if not region.is_masked:
         return False
     n_sharing = n_heads // prod(mask.lead)
