@@ -46,6 +46,7 @@ class Blocks(Mask):
     -----
     All answers are looked up in the layout. Rows are computed in the blocks of the layout, so the time is proportional
     to the visible pairs if blocks have at least 64 queries. Small blocks that alternate often take as long as an array.
+    If the query heads of each key head have equal layouts, they read their keys together.
 
     Examples
     --------
