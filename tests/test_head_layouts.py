@@ -9,10 +9,12 @@ import pytest
 from budgets import tracing
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from ml_dtypes import bfloat16
 from test_maps import weights_of
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.kernels import Region
 from cqs.kernels.numba.layouts import Layouts
 from cqs.kernels.numba.seen import BlockTables
 from cqs.masks import Blocks, Causal, KeyLengths, Mask, Ranges, Sinks, SlidingWindow
@@ -129,3 +131,49 @@ def test_no_more_is_held_than_projected(rule: str, T: int, S: int, size: tuple[i
         cqs.attention(*arrays, **options, memory="8 MiB")
         peak = tracemalloc.get_traced_memory()[1]
     assert peak <= cqs.plan(*arrays, **options, memory="8 MiB").projected_bytes
+
+
+@pytest.mark.parametrize("bias", [None, ALiBi.standard(16)], ids=["no bias", "ALiBi"])
+@pytest.mark.parametrize(("T", "S", "size"), [(66, 66, (64, 64)), (1, 20_000, (1, 4)), (12, 2000, (4, 64))], ids=str)
+def test_huge_scores_are_rounded_alike_in_all_passes(
+    T: int, S: int, size: tuple[int, int], bias: Any, monkeypatch
+) -> None:
+    monkeypatch.setattr("cqs.kernels.numba.kernel._pieces", lambda dtype: 0)  # AMX rounds in its own way
+    rng = np.random.default_rng(0)
+    q, k = rng.standard_normal((16, T, 64), np.float32) * 1e9, rng.standard_normal((2, S, 64), np.float32)
+    layout = rng.random((2, -(-T // size[0]), -(-S // size[1]))) < 0.5
+    layout[0, :, 0] = layout[1, :, 1] = True
+    options = {"mask": Blocks(layout.repeat(8, axis=0), size), "bias": bias, "workers": 1}
+    out, lse = cqs.attention(q, k, k, return_lse=True, **options)
+    assert cqs.attention_backward(np.ones_like(q), q, k, k, out, lse, **options).dv[..., 0].sum() == 16 * T
+    np.testing.assert_allclose(cqs.attention_map(q, k, lse, **options).sum(axis=-1), 1, rtol=1e-6)
+
+
+@pytest.mark.parametrize("scattered", [0, 3, None])
+def test_any_head_with_scattered_spans_keeps_all_from_sharing_blocks_of_rows(scattered: int | None) -> None:
+    starts = np.tile(np.arange(100), (H, 1))
+    if scattered is not None:
+        starts[scattered] = np.random.default_rng(0).integers(0, 30_000, 100)
+    region = Region.whole(100, 32_000, Ranges(starts, starts + 16) | Sinks(4))
+    assert (Layouts.of(region, list(np.ndindex(H))) is None) == (scattered is not None)
+
+
+def test_short_heads_with_low_blocks_are_evaluated_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Layouts, "tables")
+    (q, k, v), (mask, pairs) = inputs(16, 64), masked("causal", (B, H), 16, 64, (2, 2))
+    assert_exact(cqs.attention(q, k, v, mask=mask), q, k, v, mask=pairs)
+
+
+def test_maps_of_chosen_pages_in_bfloat16_leave_out_the_weight_of_sinks() -> None:
+    (q, k, _), (mask, pairs) = (x.astype(bfloat16) for x in inputs(2, 3000)), masked("union", (B, G), 2, 3000, (1, 64))
+    found = cqs.attention_map(q, k, columns=3000, mask=mask, sink_logits=np.arange(H, dtype=np.float32))
+    np.testing.assert_allclose(found, weights_of(q, k, visible=pairs, sinks=np.arange(H)), rtol=1e-5)
+
+
+@pytest.mark.parametrize("shape", [(H, 200, 200), (B, 1, 1, 200)], ids=str)
+def test_a_bias_has_the_gradient_that_it_has_under_an_array(shape: tuple[int, ...]) -> None:
+    (q, k, v), both = (x.astype(float) for x in inputs(200, 200)), masked("padded union", (B, G), 200, 200, (16, 16))
+    bias = np.random.default_rng(0).standard_normal(shape)
+    given = q, q, k, v, *cqs.attention(q, k, v, mask=both[1], bias=bias, return_lse=True)
+    found, expected = (cqs.attention_backward(*given, mask=x, bias=bias, return_dbias=True).dbias for x in both)
+    np.testing.assert_allclose(found, expected, atol=1e-11)

@@ -16,7 +16,6 @@ from cqs.backward.short_heads import differentiate_together
 from cqs.backward.stacks import captured_of, differentiate_stacks, for_each_stack, most_stacked, share
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
-from cqs.masks.algebra import are_heads_alike
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.stacks import Stack
@@ -59,9 +58,9 @@ def differentiate_per_head(
         region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     if kernel is differentiate_compiled:
-        # the forward pass joins few rows of heads that differ only in their biases; see `CallCut.heads`
+        # the forward pass joins heads that are alike, and few rows of those with one mask; see `CallCut.heads`
         shared = rows.q.shape[-3] // chunks[0].k.shape[-3]
-        n_together = shared if are_heads_alike(region.mask, shared) else 1
+        n_together = shared if prod(region.mask.lead[-1:]) == 1 or region.are_heads_alike(shared) else 1
         kernel = partial(differentiate_compiled, n_together=n_together)
         together = differentiate_together(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,

@@ -32,7 +32,7 @@ def attend_per_head(
     block_bytes: int = BLOCK_BYTES,
     heads: HeadBlock | None = None,
 ) -> Partial:
-    """Call `attend` once if all heads share mask and scores, else for each batch entry or head that has its own.
+    """Call `attend` once if all heads share mask and scores, else for each entry, key head or head with its own.
 
     The kernels for NumPy arrays often compute heads in one call even if they differ, particularly short ones.
 

@@ -30,7 +30,7 @@ class MapAdder:
         self._results, self._has_one_task = InOrder[MapResult](plan), len(plan) == 1
 
     def add(self, result: MapResult) -> None:
-        """Add the result of one task.
+        """Add the result of one task. Its sums must not be changed afterwards.
 
         Raises
         ------

@@ -106,9 +106,8 @@ class _Call:
         ahead: list[tuple[Round, Integers] | None] = []
         with compute_threads(uses_blas=False) as pool:
             while current := ahead.pop() if ahead else next(rounds, None):
-                jobs: list[Callable[[Workspace], None]] = [partial(self._run, *current)] * min(
-                    most, len(current[1]) - 1
-                )
+                n_units = len(current[1]) - 1
+                jobs: list[Callable[[Workspace], None]] = [partial(self._run, *current)] * min(most, n_units)
                 if threads > 1:  # one makes the next table meanwhile
                     jobs.insert(0, lambda _: ahead.append(next(rounds, None)))
                 pool.share(jobs, lambda job, work: job(work), min(threads, most), most)

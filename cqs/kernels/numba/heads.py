@@ -107,7 +107,7 @@ class Variation:
 
     @lazy_property
     def _layouts(self) -> Layouts | None:
-        return Layouts.of(self.tabled, self.masks[0])
+        return Layouts.of(self.tabled, self.masks)
 
     @property
     def are_alike(self) -> bool:
@@ -116,8 +116,8 @@ class Variation:
 
     @property
     def are_masks_alike(self) -> bool:
-        """Whether the heads that share a key head differ at most in their biases."""
-        return not self.entries or are_heads_alike(self.region.mask, self.shared)
+        """Whether the heads of a batch entry differ at most in their biases."""
+        return not self.entries or prod(self.region.mask.lead[-1:]) == 1
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""

@@ -10,7 +10,7 @@ from cqs.masks.algebra import cases_of
 from cqs.schedule.block_sizes import BACKWARD_LANES, LEAST_STEP, LONGEST_VECTOR
 from cqs.schedule.call_shape import may_scatter
 
-__all__ = ["are_scattered", "least_rows", "most_rows"]
+__all__ = ["least_rows", "most_rows"]
 
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
 _COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
@@ -43,7 +43,7 @@ def most_rows(region: Region, n_rows: int, most_bytes: int) -> int:
         return n_rows
     n_fitting = most_bytes // (_LAYER_BYTES * n_layers(cases))
     # samples are as high as real blocks, which see more scattered keys the more rows they have
-    if are_scattered(region, min(max(n_fitting, 2), BACKWARD_LANES)):
+    if may_scatter(region.mask) and _spans_share_little(region, min(max(n_fitting, 2), BACKWARD_LANES)):
         return 1
     return min(n_fitting, n_rows) if n_layers(cases) > FEW_LAYERS and n_fitting >= LONGEST_VECTOR else n_rows
 
@@ -56,10 +56,10 @@ def _rows_share_little(region: Region) -> bool:
     return _COST_ALONE * mask.count(rows, keys) < n_together
 
 
-def are_scattered(region: Region, height: int) -> bool:
+def _spans_share_little(region: Region, height: int) -> bool:
     """Whether rows take less time alone than together, in samples of `height` rows from all over the region."""
     mask, keys, n_rows = region.mask, region.key_hull, region.n_rows
-    if not may_scatter(mask) or region.n_columns * mask.most_spans <= _ROW_COST:
+    if region.n_columns * mask.most_spans <= _ROW_COST:
         return False
     n_samples, saved = min(-(-n_rows // _ROWS_A_SAMPLE), _MOST_SAMPLES), 0.0
     for n in range(n_samples):

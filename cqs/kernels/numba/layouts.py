@@ -5,14 +5,13 @@ together, as `steps` does for those of one.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Self
 
 import numpy as np
 
 from cqs.broadcasting import index_before_broadcast
-from cqs.kernels.numba.heights import are_scattered
 from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, n_layers
 from cqs.kernels.numba.steps import Seen, are_rows_alike, pieces_of, segments_met
 from cqs.kernels.numba.tables import Tables, groups_up_to
@@ -20,13 +19,15 @@ from cqs.kernels.region import Region
 from cqs.masks import And, Blocks, Mask, NoMask, Or
 from cqs.masks.cases import Cases
 from cqs.masks.spans import covered
-from cqs.schedule.block_sizes import PANEL, SPAN_BYTES
+from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.types import Booleans, Integers
 
 __all__ = ["Layouts"]
 
 _BOUNDS_BYTES = 8  # of a row that sees part of a piece
 _FEW_ROWS = 16  # of a block; tables of many lower ones take long, whatever the number of heads
+_FEW_KEYS = 1024  # that a row rather computes than skips
+_SAMPLED_ROWS, _SAMPLED_HEADS = 8, 64  # at a time
 
 _Heads = Sequence[tuple[int, ...]]  # indices into `(*B, H)`
 
@@ -39,17 +40,18 @@ class Layouts:
     cases: Cases
 
     @classmethod
-    def of(cls, region: Region, head: tuple[int, ...]) -> Self | None:
-        """Return None for other masks, and if neighbouring rows of this head may see very different keys."""
+    def of(cls, region: Region, masks: _Heads) -> Self | None:
+        """Return None for other masks, and if neighbouring rows of these heads may see very different keys."""
         cases = layered_cases(region)
         if cases is None or type(cases.blocks) not in (Blocks, NoMask) or n_layers(cases) > FEW_LAYERS:
             return None
-        if not all(case.most_spans for case in cases.shown) or 0 < cases.blocks.query_step < _FEW_ROWS < region.n_rows:
+        step, n_rows = cases.blocks.query_step, region.n_rows
+        if 0 < step < min(n_rows, _FEW_ROWS) and (n_rows > _FEW_ROWS or region.n_columns <= _FEW_KEYS):
             return None
         if any(one.stop > other.start for one, other in pairwise(region.keys)):
             return None
-        of_head = (replace(region, mask=case.at(head)) for case in cases.shown if case.arrays and region.n_rows > 1)
-        return None if any(are_scattered(x, PANEL) for x in of_head) else cls(region, cases)
+        are_simple = all(case.most_spans and not _is_scattered(case, region, masks) for case in cases.shown)
+        return cls(region, cases) if are_simple else None
 
     def masks_together(self, blocks: Sequence[range], most_bytes: int) -> int:
         """Return how many masks `tables` may get; 0 if one may be too large, or a block has runs that differ."""
@@ -100,6 +102,20 @@ class Layouts:
         lead, numbers = np.broadcast_shapes(*(case.lead for case in self.cases.shown)), dict[tuple[int, ...], int]()
         of_masks = [numbers.setdefault(index_before_broadcast(head, lead), len(numbers)) for head in masks]
         return list(dict(zip(of_masks, masks, strict=True)).values()), np.array(of_masks, np.int64)
+
+
+def _is_scattered(case: Mask, region: Region, heads: _Heads) -> bool:
+    """Whether there are many keys between the spans of neighbouring rows, on average in samples of all heads."""
+    if not case.arrays or region.n_rows <= 1 or region.n_columns <= _FEW_KEYS:
+        return False
+    run, n_between = max(region.queries, key=len), 0
+    samples = [run[max(len(run) - _SAMPLED_ROWS, 0) * n // 4 :][:_SAMPLED_ROWS] for n in (1, 3)]
+    for first in range(0, len(heads), _SAMPLED_HEADS):
+        spans = _spans(case, heads[first : first + _SAMPLED_HEADS], np.concatenate(samples), region.key_hull)
+        places = np.arange(0, spans.shape[2], len(samples[0]))
+        (starts, stops), _ = hulls_of(spans, places)
+        n_between += np.maximum(stops - starts, 0).sum() - np.maximum.reduceat(spans[1] - spans[0], places, 1).sum()
+    return n_between > _FEW_KEYS * len(samples) * len(heads)
 
 
 def _spans(case: Mask, heads: _Heads, queries: Integers, cols: range) -> Integers:

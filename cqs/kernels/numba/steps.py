@@ -19,7 +19,16 @@ from cqs.masks.cases import Cases
 from cqs.schedule.block_sizes import SPAN_BYTES
 from cqs.types import Booleans, Integers
 
-__all__ = ["Seen", "StepBytes", "are_rows_alike", "pieces_of", "segments_met", "step_bytes", "tables_of_steps"]
+__all__ = [
+    "Pieces",
+    "Seen",
+    "StepBytes",
+    "are_rows_alike",
+    "pieces_of",
+    "segments_met",
+    "step_bytes",
+    "tables_of_steps",
+]
 
 _MOST_TABLES = 3  # that the temporary memory for many layers may be as large as
 _ROWS_AT_ONCE = 1024  # whose bounds are written together
@@ -98,7 +107,7 @@ def tables_of_steps(
     return (blocks[some.start] if is_long[some.start] else seen.table(some) for some in groups)
 
 
-class _Pieces(NamedTuple):
+class Pieces(NamedTuple):
     """Runs of keys that blocks of rows see, in the order of the blocks: an array for each of their properties."""
 
     block: Integers
@@ -117,7 +126,7 @@ class Seen:
     ends: Integers
     places: Integers
     spans: Integers
-    pieces: _Pieces
+    pieces: Pieces
 
     def table(self, blocks: range) -> Tables:
         """Return the table of some of the blocks."""
@@ -167,7 +176,7 @@ def segments_met(
     return block.astype(np.int32), layer.astype(np.int32), starts, stops
 
 
-def pieces_of(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> _Pieces:
+def pieces_of(region: Region, runs: Integers, met: tuple[Integers, ...], every: Integers) -> Pieces:
     """Cut what `segments_met` returns at the ends of chunks, and leave out what other tasks own.
 
     `runs` are the runs of queries that the blocks belong to. `every` is the second of the `hulls_of`.
@@ -183,4 +192,4 @@ def pieces_of(region: Region, runs: Integers, met: tuple[Integers, ...], every: 
     is_piece = (first < last) & region.owned[runs[blocks[segment]], chunks]
     block, layer, first, last = blocks[segment[is_piece]], layers[segment[is_piece]], first[is_piece], last[is_piece]
     is_bounded = (first < every[0, layer, block]) | (last > every[1, layer, block])
-    return _Pieces(block, layer, chunks[is_piece], first, last, is_bounded)
+    return Pieces(block, layer, chunks[is_piece], first, last, is_bounded)
