@@ -300,7 +300,7 @@ def test_numba_is_taken_where_it_is_installed(monkeypatch: pytest.MonkeyPatch) -
     by_name = {name: gradients(arrays, {"kernel": name}) for name in ("numba", "blockwise")}
     assert not np.array_equal(by_name["numba"].dq, by_name["blockwise"].dq)
     np.testing.assert_array_equal(gradients(arrays).dq, by_name["numba"].dq)
-    monkeypatch.setattr("cqs.backward.call.missing", lambda: "numba is not installed: pip install it")
+    monkeypatch.setattr("cqs.second_pass.checks.missing", lambda: "numba is not installed: pip install it")
     np.testing.assert_array_equal(gradients(arrays).dq, by_name["blockwise"].dq)
     with pytest.raises(OptionError, match=r"`kernel` must support this call, got 'numba': numba is not inst"):
         gradients(arrays, {"kernel": "numba"})
