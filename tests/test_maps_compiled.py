@@ -12,6 +12,7 @@ from test_numba_entries import BIASES, MASKS, inputs
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.errors import ShapeError
 from cqs.kernels.numba.cut import CallCut
 from cqs.kernels.numba.modules import compiled
 from cqs.maps import Bins, MapWorker, numba
@@ -19,6 +20,7 @@ from cqs.masks import Causal, Dense, Predicate, Sinks, SlidingWindow
 from cqs.schedule import scratch
 from cqs.schedule.block_sizes import LINE_BYTES, numba_block
 from cqs.schedule.call_shape import CallShape
+from cqs.sources import ArrayInput
 
 SHARED = {
     "none": None,
@@ -114,3 +116,13 @@ def test_plans_count_all_buffers(dtype: str, rows: int, width: int, block_bytes:
     call = CallShape(1, 1, 2, rows, 1, width, width, np.dtype(dtype).itemsize, is_gathered=False, is_masked=False)
     sizes = compiled("maps", dtype).room_sizes(numba_block(replace(call, value_width=1), block_bytes).lanes, width)
     assert sum(size * call.itemsize + LINE_BYTES for size in sizes) <= scratch.map_bytes(call, block_bytes, False)
+
+
+@pytest.mark.parametrize("name", ["q", "k", "lse", "rest"])
+@pytest.mark.parametrize("change", [lambda x: x[:1], lambda x: x[:, :9], np.float16], ids=["heads", "tokens", "dtype"])
+def test_a_worker_refuses_inputs_that_the_loops_would_read_beyond(name: str, change: Any) -> None:
+    x = np.ones((4, 50, 8), np.float32)
+    arrays = {"q": x, "k": x, "lse": x[..., :1], "rest": x[..., :1]}
+    given = {key: ArrayInput(change(array) if key == name else array) for key, array in arrays.items()}
+    with pytest.raises(ShapeError, match=f"`{name}` must be"):
+        MapWorker(cqs.plan(x, x, x).problem, **given, bins=(Bins.of("rows", 2, 50),) * 2, kernel="numba")

@@ -7,6 +7,7 @@ from typing import Self
 import numpy as np
 
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
+from cqs.errors import ShapeError
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernel_events import kernel_events
@@ -15,7 +16,7 @@ from cqs.maps.bins import Bins
 from cqs.maps.kernel import MapArrays, Sums, sum_stacks
 from cqs.maps.numba import sum_compiled
 from cqs.one_task import for_one_task, refuse_other_tasks
-from cqs.problem import AttentionProblem
+from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Bundle, Grain, Group, HeadBlock, Task
 from cqs.scores import Scores
 from cqs.sources import Input
@@ -73,6 +74,11 @@ class MapWorker:
         The task whose inputs it has, if it does not have all; see `for_task`.
     kernel : {"blockwise", "numba"}
         Array code for any library, or compiled loops for NumPy arrays.
+
+    Raises
+    ------
+    ShapeError
+        If an input has another shape or dtype than the problem says.
     """
 
     problem: AttentionProblem
@@ -87,6 +93,14 @@ class MapWorker:
     rest: Input | None = None
     only: Task | None = None
     kernel: str = "blockwise"
+
+    def __post_init__(self) -> None:
+        p, remedy = self.problem, "give the inputs of this problem, or call `cqs.attention_map`"
+        due = {name: (p.input_shapes[name], p.dtype) for name in "qk"}
+        due["lse"] = due["rest"] = (*p.lse_shape, 1), p.accumulator_dtype
+        for name, (shape, dtype) in due.items():  # compiled loops read by address
+            if (x := getattr(self, name)) is not None and (tuple(x.shape), dtype_name(x)) != (shape, dtype):
+                raise ShapeError.of(name, f"be {shape} of {dtype}", f"{tuple(x.shape)} of {dtype_name(x)}", remedy)
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> MapResult:
         """Sum the weights of the tiles that the task owns.
