@@ -68,7 +68,7 @@ def test_biases_in_one_call_or_in_one_for_each_mask(bias, kind, can_share, only_
 @pytest.mark.parametrize("kind", SHARED)
 @pytest.mark.parametrize("bins", [(1, 700), (700, 2), (9, [0, 1, 2, 95, 96, 97, 500])], ids=str)
 def test_blocks_that_see_too_much_for_one_table(kind: str, bins: Any, only_loops: None, monkeypatch) -> None:
-    monkeypatch.setattr(numba, "_MOST_WORK", 1 << 21)
+    monkeypatch.setattr(numba, "MOST_WORK", 1 << 21)
     q, k, _ = inputs(1, 2, 1, 700, 700, "float16")
     assert_as_the_formula(q, k, *bins, SHARED[kind])
 

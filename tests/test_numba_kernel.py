@@ -76,7 +76,7 @@ def test_a_block_may_see_more_than_one_table_says(
         region = replace(region, mask=masks[mask]).at((0,))
     q, chunks = arrays_of(region, 4, 2, "float32")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(numba, "_MOST_WORK", most_work)
+        patch.setattr(numba, "MOST_WORK", most_work)
         patch.setattr(call_shape, "SHARED_FLOPS", 0)  # so that threads share the call
         found = attend(q, chunks, scale=0.5, region=region, block_bytes=block_bytes, threads=threads)
     wide = [KeyChunk(*(x.astype(np.float64) for x in chunk)) for chunk in chunks]

@@ -59,7 +59,7 @@ def test_a_bar_moves_within_a_kernel_call(
     row: Row, kernel: str, mask: Predicate | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cqs.kernel_events._BETWEEN_EVENTS", 0.0)
-    monkeypatch.setattr("cqs.kernels.numba.kernel._MOST_WORK", 1)
+    monkeypatch.setattr("cqs.kernels.numba.kernel.MOST_WORK", 1)
     x = np.random.default_rng(0).standard_normal((4, 700, 16), dtype=np.float32)
     cqs.attention(x, x, x, workers=1, kernel=kernel, mask=mask, progress=RunBar(row, 0))
     completed = [shown["completed"] for shown in row.shown]

@@ -24,7 +24,7 @@ from cqs.kernels import KeyChunk, Region
 from cqs.kernels.blocks import grouped_rows, row_blocks
 from cqs.kernels.numba.heads import Variation
 from cqs.kernels.numba.heights import least_rows, most_rows
-from cqs.kernels.numba.kernel import can_scale, natural_factors
+from cqs.kernels.numba.kernel import MOST_WORK, can_scale, natural_factors
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import REALS, Changes, is_compiled
 from cqs.kernels.numba.seen import BlockTables
@@ -43,9 +43,8 @@ from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Booleans, Integers
 
-__all__ = ["MOST_WORK", "UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
+__all__ = ["UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
 
-MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
 UNITS_A_THREAD = 4  # units of work that are enough for a thread
 _WEIGHING = 50  # cost of turning a product into a score gradient, in multiplications

@@ -16,11 +16,12 @@ from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
 from cqs.backward.items import BIAS, BLOCKS, items_of
 from cqs.backward.kernel import QueryRows
-from cqs.backward.numba import MOST_WORK, UNITS_A_THREAD, Call, is_supported
+from cqs.backward.numba import UNITS_A_THREAD, Call, is_supported
 from cqs.backward.units import ENOUGH_HEADS, MOST_SUMMED, Part
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba.heads import Index, Variation
+from cqs.kernels.numba.kernel import MOST_WORK
 from cqs.kernels.numba.scores import offsets_of
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import Tables

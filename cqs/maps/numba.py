@@ -18,7 +18,7 @@ from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.numba.cut import CallCut, cut_of
 from cqs.kernels.numba.heads import Index
-from cqs.kernels.numba.kernel import can_scale, natural_factors
+from cqs.kernels.numba.kernel import MOST_WORK, can_scale, natural_factors
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.rounds import Round
 from cqs.kernels.numba.scores import is_compiled
@@ -31,8 +31,6 @@ from cqs.schedule.task import head_in_problem
 from cqs.types import Integers
 
 __all__ = ["sum_compiled"]
-
-_MOST_WORK = 1 << 33  # multiplications between two checks whether to stop
 
 
 def sum_compiled(
@@ -63,7 +61,7 @@ def _is_supported(arrays: MapArrays, scale: float, of_a_head: Region) -> bool:
 def _cut(arrays: MapArrays, region: Region, block_bytes: int, entries: tuple[Index, ...] = ()) -> CallCut:
     """Return the cut of attention with values of width 1, without AMX."""
     sizes, of_values = tuple(k.shape[-2] for k in arrays.keys), (*arrays.keys[0].shape[:-1], 1)
-    return cut_of(region, arrays.q.shape, of_values, sizes, arrays.lse.itemsize, block_bytes, 0, _MOST_WORK, entries)
+    return cut_of(region, arrays.q.shape, of_values, sizes, arrays.lse.itemsize, block_bytes, 0, MOST_WORK, entries)
 
 
 def _sum_by_mask(arrays: MapArrays, scale: float, whole: CallCut, threads: int) -> None:

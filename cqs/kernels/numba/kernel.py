@@ -37,9 +37,19 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans, Floats, Integers
 
-__all__ = ["attend", "attend_entries", "can_scale", "factors", "missing", "natural_factors", "refusal", "try_in_place"]
+__all__ = [
+    "MOST_WORK",
+    "attend",
+    "attend_entries",
+    "can_scale",
+    "factors",
+    "missing",
+    "natural_factors",
+    "refusal",
+    "try_in_place",
+]
 
-_MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
+MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
 _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller ones could make them underflow
 _MOST_FACTOR = 2.0**40  # limit of the factor for scores; beyond it, products that lack digits might matter
 _NO_STARTS, _NO_SHIFTS = np.empty(0, np.int64), np.empty((0, 2), np.int64)
@@ -196,7 +206,7 @@ class _Call:
         make_cut = last_cut_of if worth_remembering(region, n_rows) else cut_of
         dtype, q_shape = DTYPES[name].accumulator, (*heads, n_rows, width)
         itemsize = DTYPES[dtype].itemsize
-        cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, _pieces(name), _MOST_WORK, entries)
+        cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, _pieces(name), MOST_WORK, entries)
         out, sums = np.empty((*heads, n_rows, kv_shape[-1]), dtype), np.empty((2, *heads, n_rows), dtype)
         return cls(q, chunks, scale, cut, Partial(out, sums[0], sums[1]), is_in_place)
 
