@@ -177,3 +177,22 @@ def test_peaked_scores_of_one_query_are_exact_for_heads_that_share_keys(kernel: 
         q, k, v = (rng.standard_normal(shape, dtype=np.float32) for shape in ((H, 1, D), (1, 1000, D), (1, 1000, D)))
         q *= 9
         assert_exact(cqs.attention(q, k, v, kernel=kernel), q, k, v)
+
+
+@pytest.mark.parametrize("is_biased", [False, True])
+@pytest.mark.parametrize(("T", "lead"), [(65, ()), (66, ()), (129, (2, 1)), (66, (2, 2)), (3, (2, 2))])
+@pytest.mark.parametrize("can_share", [False, True])
+def test_all_passes_round_a_short_block_alike_whichever_heads_they_join(
+    T: int, lead: tuple[int, ...], is_biased: bool, can_share: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.kernels.numba.kernel._pieces", lambda dtype: 0)  # AMX rounds in its own way
+    if not can_share:
+        monkeypatch.setattr("cqs.kernels.numba.heads.Variation.masks_together", lambda *_: 0)
+    rng = np.random.default_rng(0)
+    q, k = rng.standard_normal((2, 16, T, 64), np.float32) * 1e9, rng.standard_normal((2, 2, 1280, 64), np.float32)
+    layout = rng.random((*lead, -(-T // 64), 20)) < 0.5
+    mask = Blocks(layout.repeat(8, axis=1) if lead == (2, 2) else layout, 64)
+    options = {"mask": mask, "bias": ALiBi.standard(16) if is_biased else None, "workers": 1}
+    out, lse = cqs.attention(q, k, k, return_lse=True, **options)
+    assert cqs.attention_backward(np.ones_like(q), q, k, k, out, lse, **options).dv[..., 0].sum() == lse.size
+    np.testing.assert_allclose(cqs.attention_map(q, k, lse, **options).sum(axis=-1), 1, rtol=1e-6)

@@ -61,14 +61,15 @@ def differentiate_compiled(
     threads: int = 1,
     block_bytes: int = BLOCK_BYTES,
     bias_sums: Array | None = None,
-    n_together: int = 1,
+    n_alike: int = 1,
 ) -> Array:
     """Implement `cqs.backward.heads.Differentiate` for NumPy arrays.
 
     Array code computes what the loops do not support: changes of scores that `is_compiled` rejects, heads of width 0,
     scales that are 0, very small or very large, and rows whose gradients are not finite. Beyond the result, each thread
-    holds the gradients of the keys of one head and about 2 MiB. Heads share up to `shared_table_bytes` of tables. For
-    `n_together`, see `Call`.
+    holds the gradients of the keys of one head and about 2 MiB. Heads share up to `shared_table_bytes` of tables.
+
+    If the call has only one of the heads of a key head, `n_alike` is `Region.n_alike` of them all.
     """
     if not is_supported(rows, scale, region):
         block_bytes = block_bytes if region.has_score_mod else second_pass_careful_bytes(block_bytes)
@@ -76,8 +77,8 @@ def differentiate_compiled(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
         )  # fmt: skip
-    variation = Variation(region, (), rows.q.shape[:-2])
-    return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together).computed(threads)
+    variation = Variation(region, (), rows.q.shape[:-2], max(rows.q.shape[-3] // chunks[0].k.shape[-3], n_alike))
+    return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
 
 
 def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
@@ -88,11 +89,7 @@ def is_supported(rows: QueryRows, scale: float, region: Region) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class Call:
-    """The arguments of one call.
-
-    `n_together` is the number of query heads that shared a block in the forward pass, or 1 if they do here as well. The
-    order in which a score is added up depends on the size of its block, and huge scores must be equal in both passes.
-    """
+    """The arguments of one call."""
 
     rows: QueryRows
     chunks: Sequence[KeyChunk]
@@ -101,7 +98,6 @@ class Call:
     variation: Variation
     block_bytes: int
     bias_sums: Array | None
-    n_together: int
 
     def computed(self, threads: int) -> Array:
         """Compute the result."""
@@ -155,8 +151,8 @@ class Call:
     @lazy_property
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(key heads of all entries, n, 4)`."""
-        is_alike = self.variation.are_alike and self.bias_sums is None
-        most = BACKWARD_LANES // max(map(len, self.blocks)) if is_alike else 1
+        may_share = not self.variation.region.has_head_scores and self.bias_sums is None
+        most = min(BACKWARD_LANES // max(map(len, self.blocks)), self.variation.n_alike) if may_share else 1
         if self.variation.masks:  # all rows of these heads are a single part; see `cqs.backward.short_heads`
             most = min(most, MOST_SUMMED // self.shape.n_queries)
         return heads_together(self.shape, most)
@@ -301,7 +297,7 @@ class Call:
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
-            self.n_together,
+            self.variation.n_alike,
         )  # fmt: skip
         if table.ends:
             advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))

@@ -58,14 +58,10 @@ def differentiate_per_head(
         region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     if kernel is differentiate_compiled:
-        # the forward pass joins heads that are alike, and few rows of those with one mask; see `CallCut.heads`
-        shared = rows.q.shape[-3] // chunks[0].k.shape[-3]
-        n_together = shared if prod(region.mask.lead[-1:]) == 1 or region.are_heads_alike(shared) else 1
-        kernel = partial(differentiate_compiled, n_together=n_together)
+        kernel = partial(differentiate_compiled, n_alike=region.n_alike(rows.q.shape[-3] // chunks[0].k.shape[-3]))
         together = differentiate_together(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             entries=tuple(head_in_problem(heads, b) for b in np.ndindex(*batch)), bias_sums=bias_sums,
-            n_together=n_together,
         )  # fmt: skip
         if together is not None:
             return together

@@ -46,7 +46,6 @@ def differentiate_together(
     threads: int,
     block_bytes: int,
     bias_sums: Array | None,
-    n_together: int,
 ) -> Array | None:
     """Compute what `cqs.backward.per_head.differentiate_per_head` computes, given the first head of each batch entry.
 
@@ -56,7 +55,7 @@ def differentiate_together(
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
     variation = Variation(region, entries, rows.q.shape[:-2], rows.q.shape[-3] // chunks[0].k.shape[-3])
-    call = Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums, n_together)
+    call = Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums)
     if (heads := _ShortHeads(call)).are_short:
         return heads.computed(threads)
     return None if variation.masks or bias_sums is not None else call.computed(threads)

@@ -1,6 +1,7 @@
 """Support for masks and scores that differ between batch entries or heads: by default one kernel call for each."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from math import prod
 
@@ -55,14 +56,21 @@ def attend_per_head(
             return together
     G, E = chunks[0].v.shape[-3], chunks[0].v.shape[-1]
     result = Partial.empty(xp, (*batch, H, T, E), dtype_of(xp, DTYPES[dtype_name(q)].accumulator), q.device)
-    step = H // G if H > G and region.are_heads_alike(H // G) else 1
+    is_compiled = attend is numba.attend and q.size > 0 and numba.is_computed(q, chunks, scale, region.at(entries[0]))
+    step = region.n_alike(H // G) if is_compiled or not region.has_head_scores else 1
     separate_heads = range(0, H, step) if prod(region.lead[-1:]) > 1 else (None,)
     for b in np.ndindex(*batch):
         for h in separate_heads:
             query_heads = slice(None) if h is None else slice(h, h + step)
             kv_heads = slice(None) if h is None else slice(h // (H // G), h // (H // G) + 1)
             head_chunks = [KeyChunk(chunk.k[(*b, kv_heads, ...)], chunk.v[(*b, kv_heads, ...)]) for chunk in chunks]
-            part = run(q[(*b, query_heads, ...)], head_chunks, region=region.at(head_in_problem(heads, b, h or 0)))
+            first, some = head_in_problem(heads, b, h or 0), q[(*b, query_heads, ...)]
+            if step > 1 and region.has_head_scores:
+                of_mask = replace(region, mask=region.mask.at(first))
+                part = numba.attend_entries(some, head_chunks, scale=scale, region=of_mask, entries=(first,), **options)
+            else:
+                part = run(some, head_chunks, region=region.at(first))
+            assert part is not None, "heads with one mask can share a call"
             copy_into(result.at(*b, query_heads, ...), part)
             del part  # free it before the next one is computed
     return result

@@ -97,9 +97,14 @@ class Region(Axes):
         """Whether a function of the caller changes the scores."""
         return self.scores is not None and self.scores.score_mod is not None
 
-    def are_heads_alike(self, shared: int) -> bool:
-        """Whether the `shared` query heads of each key head are known to have the same mask and scores."""
-        return are_heads_alike(self.mask, shared) and (self.scores is None or prod(self.scores.lead[-1:]) == 1)
+    def n_alike(self, shared: int) -> int:
+        """Return `shared`, the query heads of a key head, if these are known to have the same mask; else 1."""
+        return shared if shared > 1 and are_heads_alike(self.mask, shared) else 1
+
+    @property
+    def has_head_scores(self) -> bool:
+        """Whether the heads of a batch entry change their scores in different ways."""
+        return self.scores is not None and prod(self.scores.lead[-1:]) > 1
 
     def at(self, index: tuple[int, ...]) -> Self:
         """Return the region of one batch entry and head, given as an index into `(*B, H)`."""

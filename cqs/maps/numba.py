@@ -122,7 +122,8 @@ class _Call:
         return (
             places([q], kind)[:, 0], places_of_keys([KeyChunk(k, k) for k in keys], kind), lse, rest, row_bins,
             column_bins, sums.reshape(-1, *sums.shape[-2:]), of_queries, of_scores, cut.variation.hidden_keys,
-            np.cumsum([0, *cut.sizes], dtype=np.int64), *cut.variation.changes(of_scores), cut.most_scores,
+            np.cumsum([0, *cut.sizes], dtype=np.int64), *cut.variation.changes(of_scores), cut.variation.n_alike,
+            cut.most_scores,
         )  # fmt: skip
 
     def _run(self, round_: Round, units: Integers, work: Workspace) -> None:

@@ -17,12 +17,11 @@ from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .decorators import compiled, inlined, linked
-from .dots import are_few
+from .dots import part_of_block
 from .functions import LIFT
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
 from .mask_array import WORD_ITEMS, array_hides_all
 from .number import ITEM, REAL, as_real
-from .products import part_of_score
 from .reading import (
     COPIED,
     IN_PLACE,
@@ -181,14 +180,15 @@ def _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key):
 
 
 @inlined
-def _block(room, n_rows, n_heads, n_together, depth, value_depth, tokens, n_queries):
+def _block(room, n_rows, n_heads, n_alike, depth, value_depth, tokens, n_queries):
     """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
     n_lanes, levels = n_heads * n_rows, address_of(room[8])
-    dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if are_few(max(n_heads, n_together) * n_rows, depth) else 0
+    part = part_of_block(n_rows, n_alike, n_queries, depth)
+    dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if part == 0 else 0
     return Block(
         n_rows, n_lanes, padded(-(-n_lanes // -(-n_lanes // PANEL))), depth, value_depth, address_of(room[0]),
         address_of(room[1]), address_of(room[2]), address_of(room[3]), address_of(room[7]), levels,
-        levels + room[8].size // 2 * ITEM, tokens, dots, part_of_score(n_queries, depth),
+        levels + room[8].size // 2 * ITEM, tokens, dots, part,
     )  # fmt: skip
 
 
@@ -207,7 +207,7 @@ _ROOM = types.UniTuple(REAL[::1], 11)
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
     hidden, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
-    head_sums, n_together,
+    head_sums, n_alike,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
 
@@ -252,8 +252,8 @@ def differentiate(
     head_sums : REAL
         Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
         to the item's part of the gradient if the item is fit.
-    n_together : int
-        Query heads that shared a block in the forward pass, or 1 if they share an item. It decides on `are_few`.
+    n_alike : int
+        See `part_of_block`. No item has more heads.
     """
     (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
     tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
@@ -274,7 +274,7 @@ def differentiate(
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             of_rows = address_of(tokens) + first_row * tokens.itemsize
-            block = _block(room, n_rows, items[item, 3], n_together, depth, value_depth, of_rows, dq.shape[1])
+            block = _block(room, n_rows, items[item, 3], n_alike, depth, value_depth, of_rows, dq.shape[1])
             n_panels = -(-block.n_lanes // PANEL)
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:

@@ -43,7 +43,7 @@ class BackwardPanel(NamedTuple):
     delta: int  # address, `(64,)`
     tokens: int  # address of the token numbers of the block's rows
     dots: int  # 0, or the address of the rows for `score_few`; then `queries` and `douts` are rows, too
-    part: int  # see `part_of_score`
+    part: int  # see `part_of_block`
 
 
 PANEL_TYPE = types.NamedUniTuple(int64, len(BackwardPanel._fields), BackwardPanel)

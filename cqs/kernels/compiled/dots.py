@@ -18,9 +18,10 @@ from cqs.schedule.block_sizes import TILE_KEYS
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
+from .products import part_of_score
 from .vectors import LANES, VECTOR, interleaved, load_vector, pointer
 
-__all__ = ["SCORE_ROW", "are_few", "is_of_few", "score_few"]
+__all__ = ["SCORE_ROW", "is_of_few", "part_of_block", "score_few"]
 
 SCORE_ROW = TILE_KEYS * ITEM  # bytes between the scores of two queries
 _TOGETHER = tuple(n for n in (4, 2, 1) if n <= LANES)  # queries for which a key is loaded and converted once
@@ -29,15 +30,19 @@ _INTEGER = ir.IntType(64)
 
 
 @register_jitable
-def are_few(n_queries, width):
-    """Return whether `score_few` computes the scores of a block with these queries."""
-    return n_queries <= _FEW and width % LANES == 0
+def part_of_block(n_rows, n_alike, n_queries, depth):
+    """Return `part_of_score` for a block of rows, or 0 if `score_few` computes its scores.
+
+    Huge scores must have the same bits in all passes, which join different numbers of heads. So what counts is
+    `n_alike`, the most heads that any pass joins; see `cqs.kernels.Region.n_alike`.
+    """
+    return 0 if n_alike * n_rows <= _FEW and depth % LANES == 0 else part_of_score(n_queries, depth)
 
 
 @register_jitable
-def is_of_few(panel):
-    """Return `are_few` of a panel's block. The short last panel of many is rounded as in the backward pass."""
-    return panel.lane == 0 and are_few(panel.n_lanes, panel.depth)
+def is_of_few(lanes):
+    """Return whether `score_few` computes the scores of a block or a panel."""
+    return lanes.part == 0
 
 
 def _dots_of(kind):

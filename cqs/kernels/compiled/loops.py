@@ -18,7 +18,7 @@ from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
 from .decorators import compiled, inlined, linked
-from .dots import is_of_few
+from .dots import is_of_few, part_of_block
 from .functions import LIFT
 from .hiding import Flags
 from .joined import join_keys
@@ -26,7 +26,6 @@ from .mask_array import WORD_ITEMS
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
-from .products import part_of_score
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, transpose_all, write
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
@@ -152,14 +151,13 @@ def _room(array, n_lanes, n_keys, width, value_width):
 
 
 @register_jitable
-def _block(n_lanes, n_rows, depth, n_queries, value_width, tokens, pieces, room):
+def _block(n_lanes, n_rows, depth, part, value_width, tokens, pieces, room):
     """Return a block of queries. For AMX, panels are full; for vectors, they have about the same size."""
     n_wide = PANEL if pieces > 0 else padded(-(-n_lanes // -(-n_lanes // PANEL)))
     width = in_steps(value_width) * STEP if pieces > 0 else padded(value_width)
     return Block(
-        room.panels, depth, n_rows, n_lanes, n_wide, room.sums, room.kept, width, room.tops, tokens, pieces,
-        part_of_score(n_queries, depth),
-    )  # fmt: skip
+        room.panels, depth, n_rows, n_lanes, n_wide, room.sums, room.kept, width, room.tops, tokens, pieces, part
+    )
 
 
 @register_jitable
@@ -245,13 +243,14 @@ def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
 @inlined
 def _attend_item(
     queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
-    lse, rest, begins, ends, pieces,
+    lse, rest, begins, ends, n_alike, pieces,
 ):  # fmt: skip
     """Compute attention for the query heads of an item. Return whether the result is valid, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
     first_row, end_row, p, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
-    block = _block(n_lanes, end_row - first_row, queries[0, 5], out.shape[1], out.shape[2], tokens, pieces, room)
+    part = part_of_block(end_row - first_row, n_alike, out.shape[1], queries[0, 5])
+    block = _block(n_lanes, end_row - first_row, queries[0, 5], part, out.shape[2], tokens, pieces, room)
     n_panels = n_panels_of(block)
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
     for n in range(n_panels if begins else 0):
@@ -287,13 +286,13 @@ def _attend_item(
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1],
         int64[:, ::1], int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
         int64[::1], REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1],
-        int64, boolean[::1], int64,
+        int64, boolean[::1], int64, int64,
     )
 )  # fmt: skip
 def attend(
     queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts,
     change, of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn,
-    most_scores, is_left, pieces,
+    most_scores, is_left, n_alike, pieces,
 ):  # fmt: skip
     """Compute attention item by item. An item is one block of rows for heads that share a key head.
 
@@ -340,6 +339,8 @@ def attend(
         Number of scores after which no other item is taken.
     is_left : bool, `(i,)`
         Set to True for items taken here with an invalid result: not finite, or all so small that digits may be lost.
+    n_alike : int
+        See `part_of_block`. No item has more heads.
     pieces : int
         Number of pieces that each number is split into for AMX, which is used where it is faster; 0 if AMX is not
         available. If the result of an item is invalid, for example because numbers are too small for AMX, it is
@@ -361,7 +362,7 @@ def attend(
         is_fit, n_keys = _attend_item(
             queries, shifts_at, chunks, query_factor, factor, scale, items[item],
             (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
-            room, most_keys, out, lse, rest, begins, ends, item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
+            room, most_keys, out, lse, rest, begins, ends, n_alike, item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys
         if not is_fit and item_pieces > 0 and begins and ends:

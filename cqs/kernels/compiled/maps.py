@@ -11,13 +11,13 @@ from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .bins import WIDE, add_to_bins
 from .decorators import compiled, inlined, linked
-from .dots import SCORE_ROW, are_few, is_of_few, score_few
+from .dots import SCORE_ROW, is_of_few, part_of_block, score_few
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_part, seen_where
 from .mask_array import WORD_ITEMS, array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .prefetching import span_of
-from .products import part_of_score, score_tile
+from .products import score_tile
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, readable, transpose_all, write
 from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
@@ -61,11 +61,10 @@ def room_sizes(n_lanes, width):
 
 
 @register_jitable
-def _block(n_heads, n_rows, depth, n_queries, tokens, room):
+def _block(n_heads, n_rows, depth, part, tokens, room):
     """Return a block without sums, whose panels have about the same size. Its `tops` are log-sum-exps."""
     n_lanes = n_heads * n_rows
     n_wide = padded(-(-n_lanes // -(-n_lanes // PANEL)))
-    part = part_of_score(n_queries, depth)
     return Block(room.panels, depth, n_rows, n_lanes, n_wide, 0, 0, 0, room.lse, tokens, 0, part)
 
 
@@ -137,14 +136,14 @@ def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, fact
 @compiled(
     int64(
         int64[:, ::1], int64[:, :, :, ::1], _OF_ROWS, _OF_ROWS, int64[::1], int64[::1], float64[:, :, ::1], REAL, REAL,
-        boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], int64, int64[:, ::1],
+        boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], int64, int64, int64[:, ::1],
         int64[:, ::1], int32[::1], boolean[::1], int64[:, ::1], int64[::1], int64[::1], int64[::1],
         types.UniTuple(int64, len(Room._fields)),
     )
 )  # fmt: skip
 def sum_weights(
     queries, chunks, lse, rest, row_bins, column_bins, sums, query_factor, factor, hidden_keys, starts, change,
-    of_heads, slopes, tokens, most_scores, blocks, runs, bounds, hidden, items, units, turn, taken, buffers,
+    of_heads, slopes, tokens, n_alike, most_scores, blocks, runs, bounds, hidden, items, units, turn, taken, buffers,
 ):  # fmt: skip
     """Add weights to the sums of their bins, item by item. Return the number of rows computed, over all heads.
 
@@ -180,11 +179,12 @@ def sum_weights(
         batch, kv_head, head, n_heads, m = items[taken[0]]
         first_row, end_row, first_run, end_run = blocks[m]
         first_head, of_rows = batch * (len(lse) // len(queries)) + head, address_of(tokens) + first_row * WIDE
-        block = _block(n_heads, end_row - first_row, queries[0, 5], lse.shape[1], of_rows, room)
+        part = part_of_block(end_row - first_row, n_alike, lse.shape[1], queries[0, 5])
+        block = _block(n_heads, end_row - first_row, queries[0, 5], part, of_rows, room)
         for n in range(n_panels_of(block) if first_run < end_run else 0):
             panel = panel_of(block, n)
             lanes = 0, batch, head, first_row, panel.n_rows, panel.lane, panel.n_lanes, query_factor
-            if are_few(block.n_lanes, block.depth):
+            if is_of_few(block):
                 copy_queries(queries, *lanes, panel.queries)
                 fill(room.rows, padded(panel.n_lanes) * TILE_KEYS, _ZERO)  # for the lanes that fill the last vector
             else:

@@ -26,7 +26,7 @@ class Block(NamedTuple):
     tops: int  # address of the maximum scores
     tokens: int  # address of the token numbers of the block's rows
     pieces: int  # per number for AMX, where queries are stored as pieces and sums as `(E', 64)`; otherwise 0
-    part: int  # see `part_of_score`
+    part: int  # see `part_of_block`
 
 
 class Panel(NamedTuple):

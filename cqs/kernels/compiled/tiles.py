@@ -7,7 +7,7 @@ from numba.extending import register_jitable
 from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
-from .dots import SCORE_ROW, are_few, is_of_few, score_few
+from .dots import SCORE_ROW, is_of_few, score_few
 from .functions import LIFT, two_sum, weight_of
 from .hashing import hide_at_random
 from .hiding import (
@@ -276,7 +276,7 @@ def tile_at(chunks, batch, head, runs, p, key, most_keys):
 @register_jitable
 def access_of(block, rows):
     """Return how a block reads keys or values; see `readable`."""
-    if are_few(block.n_lanes, block.depth):
+    if is_of_few(block):
         return HALVES_IN_PLACE
     is_brief = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE
     return IN_PLACE if is_brief and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
@@ -296,7 +296,7 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     if not (are_hidden(hidden_here, n) or array_hides_all(change, block, runs[p, 5] + key, n)):
         k = readable(k_rows, room.keys, block.depth, access_of(block, k_rows))
         # for few queries, a copy would take a fifth of the time
-        is_cleared = not are_few(block.n_lanes, block.depth) and is_any_hidden(hidden_here, n)
+        is_cleared = not is_of_few(block) and is_any_hidden(hidden_here, n)
         v = readable(v_rows, room.values, block.width, COPIED if is_cleared else access_of(block, v_rows))
         if is_cleared:
             clear_hidden(v[0], v[1], block.width, hidden_here, n)

@@ -91,8 +91,8 @@ class CallCut:
         """Heads that are computed together, with their queries side by side, `(n, 4)`; see `heads_together`."""
         n_rows, variation = max(map(len, self.blocks)), self.variation
         # with biases of their own, only few rows gain: they read their keys once
-        may_share = variation.are_alike or (variation.are_masks_alike and n_rows <= _SMALL_ROWS)
-        most = self.block.lanes // n_rows if may_share else 1
+        may_share = not variation.region.has_head_scores or n_rows <= _SMALL_ROWS
+        most = min(self.block.lanes // n_rows, variation.n_alike) if may_share else 1
         return heads_together(self.shape, most).reshape(-1, 4)
 
     @lazy_property

@@ -21,7 +21,6 @@ from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import NoMask
-from cqs.masks.algebra import are_heads_alike
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
 from cqs.schedule.block_sizes import SPAN_BYTES
@@ -68,7 +67,7 @@ class Variation:
     region: Region
     entries: tuple[Index, ...]
     heads: tuple[int, ...]
-    shared: int = 1
+    shared: int
 
     @lazy_property
     def _parts(self) -> _Parts:
@@ -76,7 +75,7 @@ class Variation:
         region, array = without_array(region, prod(self.heads))
         mask, masks = region.mask, self.entries
         if masks and prod(mask.lead[-1:]) > 1:
-            heads = range(0, self.heads[-1], self.shared if are_heads_alike(mask, self.shared) else 1)
+            heads = range(0, self.heads[-1], region.n_alike(self.shared))
             masks = tuple((*batch, first + h) for *batch, first in masks for h in heads)
         if masks and (len(masks) == 1 or prod(mask.lead) == 1):
             region, masks = replace(region, mask=mask.at(masks[0])), ()
@@ -109,15 +108,10 @@ class Variation:
     def _layouts(self) -> Layouts | None:
         return Layouts.of(self.tabled, self.masks)
 
-    @property
-    def are_alike(self) -> bool:
-        """Whether the heads that share a key head have the same mask and scores."""
-        return not self.entries or self.region.are_heads_alike(self.shared)
-
-    @property
-    def are_masks_alike(self) -> bool:
-        """Whether the heads of a batch entry differ at most in their biases."""
-        return not self.entries or prod(self.region.mask.lead[-1:]) == 1
+    @lazy_property
+    def n_alike(self) -> int:
+        """Most heads that may be computed side by side; see `Region.n_alike`."""
+        return self.region.n_alike(self.shared)
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""

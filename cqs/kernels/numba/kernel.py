@@ -43,6 +43,7 @@ __all__ = [
     "attend_entries",
     "can_scale",
     "factors",
+    "is_computed",
     "missing",
     "natural_factors",
     "refusal",
@@ -80,7 +81,7 @@ def attend(
     `is_compiled` rejects, heads of width 0, scales that `can_scale` rejects, and single blocks whose results are not
     finite or all tiny.
     """
-    if _is_computed(q, chunks, scale, region):
+    if is_computed(q, chunks, scale, region):
         return _Call.of(q, chunks, scale, region, block_bytes).computed(threads)
     if region is None or not region.has_score_mod:
         block_bytes = careful_bytes(block_bytes)
@@ -102,7 +103,7 @@ def attend_entries(
     `entries` are the indices into `(*B, H)` of the first head of each entry. Returns None if there is no gain over one
     call for each entry or head, or if the compiled loops do not support the call.
     """
-    if not _is_computed(q, chunks, scale, region.at(entries[0])):
+    if not is_computed(q, chunks, scale, region.at(entries[0])):
         return None
     call = _Call.of(q, chunks, scale, region, block_bytes, entries)
     return call.computed(threads) if call.cut.can_share else None
@@ -122,7 +123,7 @@ def try_in_place(
     return _Call.of(q, [keys], scale, region, block_bytes, is_in_place=True).computed(threads)
 
 
-def _is_computed(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None) -> bool:
+def is_computed(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Region | None) -> bool:
     """Whether the compiled loops support a call."""
     return is_compiled(region) and _can_read(q, chunks, scale, region)
 
@@ -331,7 +332,7 @@ class _Call:
             table.hidden, self.cut.variation.hidden_keys, self.starts, *self.changes,
             work.buffer("numba", (size,), out.dtype), block.lanes, block.keys, out.reshape(-1, T, E),
             lse.reshape(-1, T), rest.reshape(-1, T), table.begins, table.ends, round_.turn, self.cut.most_scores,
-            is_left, self.cut.pieces,
+            is_left, self.cut.variation.n_alike, self.cut.pieces,
         )  # fmt: skip
 
     def _attend_carefully(
