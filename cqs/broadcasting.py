@@ -11,6 +11,8 @@ from cqs.types import Array, Integers
 
 __all__ = ["broadcasts", "index_before_broadcast", "indices_before_broadcast", "part_of", "repeats_along", "unexpanded"]
 
+_MOST_COMPARED = 1 << 18  # elements at a time
+
 
 def broadcasts(shape: Sequence[int], full: Sequence[int]) -> bool:
     """Return whether arrays of this shape broadcast to the full shape.
@@ -66,5 +68,9 @@ def repeats_along(array: npt.NDArray[Any], axis: int) -> int:
     """
     if array.ndim < -axis or array.shape[axis] <= 1:
         return 0
+    if array.size > max(_MOST_COMPARED, array.shape[axis]):
+        outer = next(n for n in range(-array.ndim, 0) if n != axis and array.shape[n] > 1)
+        first, second = np.array_split(array, 2, outer)
+        return 1 if (step := repeats_along(first, axis)) == 1 else gcd(step, repeats_along(second, axis))
     parts = array.swapaxes(axis, 0)
     return gcd(*(np.flatnonzero((parts[1:] != parts[:-1]).any(axis=tuple(range(1, array.ndim)))) + 1).tolist())

@@ -69,7 +69,7 @@ def _of_mask(mask: Mask, task: Task) -> Mask:
     if parts := operands_of(mask):
         return type(mask)(*(_of_mask(part, task) for part in parts))
     if type(mask) is Dense and _is_of_pairs(mask.array):
-        return Dense(_of_array(mask.array, task, None))  # kernels classify rectangles for all heads together
+        return _changed(mask, array=_of_array(mask.array, task, None))  # kernels classify all heads together
     return mask
 
 

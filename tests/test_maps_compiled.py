@@ -60,7 +60,7 @@ def test_masks_of_entries_and_heads(kind: str, T: int, S: int, workers: int, onl
 @pytest.mark.parametrize("kind", ["caches", "a function"])
 @pytest.mark.parametrize("can_share", [True, False])
 def test_biases_in_one_call_or_in_one_for_each_mask(bias, kind, can_share, only_loops, monkeypatch) -> None:
-    monkeypatch.setattr(CallCut, "can_share", can_share)
+    monkeypatch.setattr(CallCut, "can_share", property(lambda cut: can_share or not cut.variation.masks))
     q, k, _ = inputs(3, 4, 2, 9, 110)
     assert_as_the_formula(q, k, 4, 13, MASKS[kind](3, 9, 110), bias=BIASES[bias](3, 4, 9, 110), engine=LocalEngine(4))
 

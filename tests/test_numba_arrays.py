@@ -16,7 +16,8 @@ from cqs.backward.numba import Call
 from cqs.kernels import Region
 from cqs.kernels.compiled import mask_array
 from cqs.kernels.numba import kernel
-from cqs.kernels.numba.masks import without_array
+from cqs.kernels.numba.arrays import without_array
+from cqs.kernels.numba.scores import Change
 from cqs.masks import Causal, Dense, KeyLengths, Mask, NoMask, Random, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -71,7 +72,8 @@ def test_tiles_that_a_rule_hides_from_some_panels_of_a_block_stay_hidden(rule: M
 
 @pytest.mark.parametrize("n_keys", [0, -32, -200])
 def test_no_keys_are_shown_of_an_empty_range(n_keys: int) -> None:
-    assert mask_array._read_words(0, 0, n_keys, 0, 64, 0, 64, 0).n == 0
+    change = Change(False, *np.float32([1, 0, 0]))
+    assert mask_array._read_words(change, 0, n_keys, 0, 64, 0, 64, 0).n == 0
 
 
 def test_missing_values_of_each_batch_entry_need_no_array_code() -> None:

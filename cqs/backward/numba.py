@@ -139,9 +139,9 @@ class Call:
     @lazy_property
     def blocks(self) -> list[range]:
         """Blocks that the rows are cut into."""
-        region = self.variation.common
-        masked = most_rows(region, BACKWARD_LANES, self.tables.most_bytes)
-        return row_blocks(region, BACKWARD_LANES, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
+        region, most = self.variation.common, self.variation.most_rows(BACKWARD_LANES)
+        masked = most_rows(region, most, self.tables.most_bytes)
+        return row_blocks(region, most, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def sharing(self) -> Sharing:

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.caching import lazy_property
+from cqs.masks.arbitrary import Dense
 from cqs.masks.bands import NoMask
 from cqs.masks.blocks import Blocks
 from cqs.masks.cases import Cases, count_by_cases, counts_of_heads
@@ -334,7 +335,7 @@ def are_heads_alike(mask: Mask, shared: int) -> bool:
     """Whether each group of `shared` query heads is known to have one mask, as if it were given for their key head."""
     if math.prod(mask.lead[-1:]) == 1:
         return True
-    if type(mask) is Blocks or type(mask) is Ranges:
+    if type(mask) is Blocks or type(mask) is Ranges or type(mask) is Dense:
         return mask.head_step % max(shared, 1) == 0
     return bool(operands_of(mask)) and all(are_heads_alike(part, shared) for part in operands_of(mask))
 

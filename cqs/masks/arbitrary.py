@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
-from cqs.broadcasting import broadcasts, index_before_broadcast
+from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
 from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
@@ -25,6 +25,8 @@ from cqs.types import Booleans, Integers
 
 __all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor"]
 
+_FEW_ROWS = 64  # of an array whose heads are compared; with more, it takes long and gains little
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Dense(EvaluatedMask):
@@ -34,7 +36,8 @@ class Dense(EvaluatedMask):
     ----------
     array : array of bool
         NumPy array, memory map, or host array of another library, with a shape that broadcasts to `(*B, H, T, S)`.
-        Blocks are read when they are needed, and axes of length 1 are never expanded.
+        Blocks are read when they are needed, and axes of length 1 are never expanded. Do not change it while a
+        plan that was made of it is in use.
 
     Raises
     ------
@@ -43,6 +46,7 @@ class Dense(EvaluatedMask):
     """
 
     array: npt.NDArray[np.bool_]
+    _head_step: int = field(default=1, kw_only=True, repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._renew()
@@ -68,6 +72,11 @@ class Dense(EvaluatedMask):
         """Shape of the axes before queries and keys."""
         return self.array.shape[:-2]
 
+    @property
+    def head_step(self) -> int:
+        """As `Blocks.head_step`, as far as `bind` has found out."""
+        return self._head_step
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
         return Dense(self.array[index_before_broadcast(index, self.lead)])
@@ -89,7 +98,9 @@ class Dense(EvaluatedMask):
             padding = padding_of(self.array.reshape(*shape[:-3], n_keys))
             if padding is not None:
                 return padding.bind(batch, n_heads, n_queries, n_keys)
-        return Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)))
+        own = unexpanded(self.array)
+        head_step = repeats_along(own, -3) if own.shape[-2] <= _FEW_ROWS or own.shape[-3:-2] == (1,) else 1
+        return Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)), _head_step=head_step)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Evaluate the rectangle for every head, block by block, until two pairs differ. Its size is not limited."""

@@ -2,17 +2,27 @@
 
 from dataclasses import dataclass
 
-from cqs.masks import Mask
-from cqs.masks.algebra import outline_of
+from cqs.masks import Dense, Mask
+from cqs.masks.algebra import operands_of, outline_of
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
 
-__all__ = ["LEAST_ROWS", "LEAST_UNITS", "SHARED_FLOPS", "CallShape", "effort", "heads_for_threads", "may_scatter"]
+__all__ = [
+    "FEW_KEYS_OF_A_ROW",
+    "LEAST_ROWS",
+    "LEAST_UNITS",
+    "SHARED_FLOPS",
+    "CallShape",
+    "effort",
+    "heads_for_threads",
+    "may_scatter",
+]
 
 SHARED_FLOPS = 50_000_000  # least work for another thread, less than a millisecond
 LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
 LEAST_ROWS = 16  # queries per key head for which reading the keys takes as long as computing
+FEW_KEYS_OF_A_ROW = 512  # that a row computes in less time than it takes to be a block of its own
 
 
 def effort(kv_heads: int, rows: int, n_keys: int, width: int) -> int:
@@ -31,6 +41,10 @@ def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
 def may_scatter(mask: Mask) -> bool:
     """Whether arrays give each query several spans, as in a graph. The compiled kernel may then take single rows."""
     return bool(mask.arrays and (rules := outline_of(mask)).arrays and rules.most_spans > 1)
+
+
+def _has_array_of_pairs(mask: Mask) -> bool:
+    return all(mask.array.strides[-2:]) if type(mask) is Dense else any(map(_has_array_of_pairs, operands_of(mask)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +79,7 @@ class CallShape:
     n_edges : int
         See `Mask.n_edges`.
     may_scatter : bool
-        See `may_scatter`.
+        Whether the compiled kernel may take single rows: see `may_scatter`; also under a boolean array.
     masks_differ : bool
         Whether batch entries or heads have masks of their own.
     """
@@ -108,7 +122,7 @@ class CallShape:
             is_evaluated=not p.mask.has_edges,
             query_step=p.mask.query_step,
             n_edges=p.mask.n_edges,
-            may_scatter=may_scatter(p.mask),
+            may_scatter=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
             masks_differ=not p.mask.is_shared,
         )
 

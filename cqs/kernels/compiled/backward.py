@@ -19,6 +19,7 @@ from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
 from .decorators import compiled, inlined, linked
 from .dots import part_of_block
 from .functions import LIFT
+from .gathering import NOT_LISTED, gathered, list_keys, scatter
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
 from .mask_array import WORD_ITEMS, array_hides_all
 from .number import ITEM, REAL, as_real
@@ -30,6 +31,7 @@ from .reading import (
     copy_queries,
     copy_rows,
     locate,
+    nth,
     padded,
     pitch,
     read,
@@ -180,6 +182,47 @@ def _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key):
 
 
 @inlined
+def _next_keys(chunks, batch, head, piece, key, most_keys, block, room, flags, change):
+    """Return the next `Keys` of a piece, from number `key` on, and the key to continue with; see `next_tile`."""
+    chunk, first, n_keys, kind, place, token = piece
+    keys, values, listed = address_of(room[5]), address_of(room[6]), address_of(room[10]) + CHANGE_ITEMS * ITEM
+    n, seen_at, hidden = min(most_keys, n_keys - key), seen_where(kind, place, flags), hidden_where(chunk, first, flags)
+    n_listed, end = list_keys(change, block, piece, hidden, key, n, False, listed)
+    if n_listed != NOT_LISTED:
+        k_rows, v_rows = locate(chunks, batch, chunk, head, first, n_listed)
+        k = gathered(k_rows, listed, keys, padded(block.depth))
+        v = gathered(v_rows, listed, values, padded(block.value_depth))
+        return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, listed), end
+    if array_hides_all(change, block, token + key, n):
+        return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
+    k_rows, v_rows = locate(chunks, batch, chunk, head, first + key, n)
+    k, v = _readable_keys(block, k_rows, v_rows, keys, values, hidden, key)
+    return Keys(*k, *v, key, n, kind, seen_at, token, hidden, 0), key + n
+
+
+@inlined
+def _add_keys(block, keys, column, change, factor, room, sums, bias):
+    """Call `add_pairs` for all panels. `column` is that of the piece's first key, and `bias` is for the first row."""
+    first, tiles, noted, scratch = column + keys.first, address_of(room[4]), address_of(room[9]), address_of(room[10])
+    all_dk, all_dv = sums.dk + first * sums.width * ITEM, sums.dv + first * sums.value_width * ITEM
+    if keys.listed == 0:
+        dk, dv = all_dk, all_dv
+        open_keys(sums, first, first + keys.n)
+    else:  # a list is at most a tile, so there is room after its copies
+        dk, dv = keys.k + keys.n * keys.k_row, keys.v + keys.n * keys.v_row
+        fill(dk, keys.n * sums.width, _ZERO)
+        fill(dv, keys.n * sums.value_width, _ZERO)
+        open_keys(sums, first + nth(keys.listed, 0), first + nth(keys.listed, keys.n - 1) + 1)
+    for n in range(-(-block.n_lanes // PANEL)):
+        panel = _panel(block, n)
+        of_panel = BiasSums(bias.place + panel.lane * max(bias.row, 0), bias.row, bias.item)
+        add_pairs(panel, keys, change, tiles, noted, scratch, factor, dk, dv, of_panel)
+    if keys.listed != 0:
+        scatter(dk, keys.n, sums.width, keys.listed, all_dk)
+        scatter(dv, keys.n, sums.value_width, keys.listed, all_dv)
+
+
+@inlined
 def _block(room, n_rows, n_heads, n_alike, depth, value_depth, tokens, n_queries):
     """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
     n_lanes, levels = n_heads * n_rows, address_of(room[8])
@@ -237,7 +280,7 @@ def differentiate(
         Buffers of `KeySums`: for the gradients of all keys and of all values of one head, and a number for each page.
         If the blocks of an item span several calls, its sums stay here in between.
     most_keys : int
-        Maximum number of keys that are read at a time, for one panel after the other.
+        Maximum number of keys that are read at a time, for one panel after the other; at least two tiles.
     dq : REAL, `(heads, T, D)`
         Output array for the gradients of the queries.
     when : tuple of bool
@@ -256,9 +299,8 @@ def differentiate(
         See `part_of_block`. No item has more heads.
     """
     (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
-    tiles, keys, values, dq_sums = address_of(room[4]), address_of(room[5]), address_of(room[6]), address_of(room[7])
+    dq_sums = address_of(room[7])
     dk, dv, kept = address_of(sums[0]), address_of(sums[1]), dq_sums + room[7].size // 2 * ITEM
-    noted, scratch = address_of(room[9]), address_of(room[10])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
     flags = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts))
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
@@ -282,23 +324,16 @@ def differentiate(
                 _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor)
             n_recent, is_kept = 0, not begins  # keys since the last `fold`
             for p in range(blocks[m, 2], blocks[m, 3]):
-                chunk, first, n_in_piece, kind = pieces[p, 0], pieces[p, 1], pieces[p, 2], pieces[p, 3]
-                seen, hidden_at = seen_where(kind, pieces[p, 4], flags), hidden_where(chunk, first, flags)
-                for key in range(0, n_in_piece, most_keys):
-                    n_here, place = min(most_keys, n_in_piece - key), starts[chunk] + first + key
-                    if array_hides_all(changing, block, pieces[p, 5] + key, n_here):
-                        continue
-                    k_rows, v_rows = locate(chunks, batch, chunk, kv_head, first + key, n_here)
-                    k, v = _readable_keys(block, k_rows, v_rows, keys, values, hidden_at, key)
-                    next_keys = Keys(*k, *v, key, n_here, kind, seen, pieces[p, 5], hidden_at)
-                    open_keys(key_sums, place, place + n_here)
-                    dk_here, dv_here = dk + place * width * ITEM, dv + place * value_width * ITEM
-                    for n in range(n_panels):
-                        panel = _panel(block, n)
-                        at = bias_at if bias_row < 0 else block_bias + panel.lane * bias_row + place * bias_item
-                        bias = BiasSums(at, bias_row, bias_item)
-                        add_pairs(panel, next_keys, changing, tiles, noted, scratch, factor, dk_here, dv_here, bias)
-                    n_recent += n_here
+                key, column = np.int64(0), starts[pieces[p, 0]] + pieces[p, 1]
+                at = bias_at + pieces[p, 5] * bias_item if bias_row < 0 else block_bias + column * bias_item
+                bias = BiasSums(at, bias_row, bias_item)
+                while key < pieces[p, 2]:
+                    keys, key = _next_keys(
+                        chunks, batch, kv_head, pieces[p], key, most_keys, block, room, flags, changing
+                    )
+                    if keys.n > 0:
+                        _add_keys(block, keys, column, changing, factor, room, key_sums, bias)
+                    n_recent += keys.n
                     if n_recent >= FOLD_KEYS:
                         fold(dq_sums, kept, n_sums, is_kept)
                         n_recent, is_kept = 0, True

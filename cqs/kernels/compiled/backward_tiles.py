@@ -11,11 +11,11 @@ from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
 from .functions import tanh_and_slope
-from .hiding import are_hidden, hide, seen_by_lanes, seen_part
+from .hiding import are_hidden, hide, seen_by_lanes, seen_part, tokens_of
 from .mask_array import hide_by_array, shown_by_array
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .products import multiply, multiply_ahead, score_tile
-from .reading import ROW, TOKEN_BYTES, padded, transpose_all
+from .reading import ROW, TOKEN_BYTES, nth, padded, transpose_all
 from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, change_scores
@@ -95,6 +95,18 @@ def _products(panel, rows, row_bytes, n, lanes, depth, tile, ahead):
 
 
 @inlined
+def _add_to_bias(panel, keys, key, n, dtile, bias, room):
+    """Add the gradients of the scores of n keys, from number `key` on, to those of a bias; a list key by key."""
+    step = 1 if keys.listed != 0 and bias.item != 0 else n
+    for i in range(0, n, step):
+        sums = BiasSums(bias.place + nth(keys.listed, key + i) * bias.item, bias.row, bias.item)
+        if bias.row < 0:
+            add_to_diagonals(dtile + i * ROW, step, panel.n_lanes, sums, panel.tokens + panel.lane * TOKEN_BYTES, room)
+        else:
+            add_to_bias(dtile + i * ROW, step, panel.n_lanes, sums, room)
+
+
+@inlined
 def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     """Add the contribution of a panel and some keys to the gradients of both.
 
@@ -113,7 +125,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     dk, dv : address of sums `(n, D')` and `(n, E')`
         Accumulators for the gradients of keys and values.
     bias : BiasSums
-        Accumulator for gradients of scores, for the panel's first lane and the first key, or for token 0 of both if
+        Accumulator for gradients of scores, for the first key of the piece and the panel's first lane, or token 0 if
         diagonals share a sum. If there is one, all lanes belong to one head.
     """
     n_vectors, end = -(-panel.n_lanes // LANES), keys.first + keys.n
@@ -123,12 +135,12 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     # the remaining changes, for scores that are already scaled and capped
     rest_of_change = Change(
         True, _ONE if is_bent else change.factor, _ZERO, change.slope, change.offset, change.bias, change.bias_row,
-        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0, 0, 0,
+        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0, 0, 0, 0, 0, 0,
     )  # fmt: skip
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
     for first in range(keys.first, end, TILE_KEYS):
         key, n = seen_part(seen, first, min(first + TILE_KEYS, end))
-        shown = shown_by_array(change, panel, keys.token + key, n, room + CHANGE_ITEMS * ITEM)
+        shown = shown_by_array(change, panel, keys, key, n, room + CHANGE_ITEMS * ITEM)
         key, n = key + shown.first, shown.n
         n_before, flags = key - keys.first, keys.hidden_at + key if keys.hidden_at != 0 else 0
         if n <= 0 or are_hidden(flags, n):
@@ -139,7 +151,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         if is_bent:
             _cap(tile, slopes, n, n_vectors, change.factor, change.cap)
         if change.is_made:
-            change_scores(rest_of_change, tile, n, keys.token + key, panel.tokens, n_rows, lane, n_lanes, room)
+            change_scores(rest_of_change, tile, n, tokens_of(keys, key), panel.tokens, n_rows, lane, n_lanes, room)
         hide(tile, key, n, keys, seen, n_rows, lane, n_lanes, between)
         hide_by_array(tile, shown, n_lanes)
         rounding = round_small_to_zero()
@@ -149,12 +161,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         is_added = bias.place != 0
         _softmax_backward(tile, dtile, slopes, n, n_vectors, panel.delta, is_bent and not is_added)
         if is_added:
-            if bias.row < 0:
-                tile_bias = BiasSums(bias.place + (keys.token + key) * bias.item, bias.row, bias.item)
-                add_to_diagonals(dtile, n, n_lanes, tile_bias, panel.tokens + lane * TOKEN_BYTES, room)
-            else:
-                tile_bias = BiasSums(bias.place + n_before * bias.item, bias.row, bias.item)
-                add_to_bias(dtile, n, n_lanes, tile_bias, room)
+            _add_to_bias(panel, keys, key, n, dtile, bias, room)
             if is_bent:
                 _bend(dtile, slopes, n, n_vectors)
         n_wide, n_value_wide = padded(panel.depth) // LANES, padded(panel.value_depth) // LANES

@@ -11,7 +11,7 @@ from .decorators import linked, of_vectors
 from .dots import SCORE_ROW
 from .functions import LIFT
 from .number import ITEM, as_real
-from .reading import ROW, read, transpose_all, write
+from .reading import ROW, nth, read, transpose_all, write
 from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["WIDE", "add_to_bins"]
@@ -55,24 +55,27 @@ def add_to_bins(tile, n_keys, n_lanes, columns, targets, rows):
     tile : address of an array `(n_keys, 64)`
         Weights times 2^LIFT. They are overwritten.
     columns : address of int64 numbers
-        Column of the sums for each key: that of the key before it, or the next.
+        Column of the sums for each key. They do not decrease, and are overwritten.
     targets : address of int64 numbers
         For each lane, the address of its row of the sums, which are float64. They do not decrease.
     rows : address
         Buffer of the size of a tile.
     """
-    column, key, lane = read(columns, _WHOLE), 0, 0
-    n_columns = read(columns + (n_keys - 1) * WIDE, _WHOLE) - column + 1
-    for n in range(n_columns if n_columns < n_keys else 0):
+    column, n_columns, key, lane = nth(columns, 0), 0, 0, 0
+    while key < n_keys:
         end = _end_of_run(columns, key, n_keys)
-        _sum_rows(tile + key * ROW, ROW, end - key, n_lanes, tile + n * ROW)
-        key = end
+        if end > n_columns + 1:
+            _sum_rows(tile + key * ROW, ROW, end - key, n_lanes, tile + n_columns * ROW)
+            write(nth(columns, key), columns + n_columns * WIDE)
+        n_columns, key = n_columns + 1, end
+    are_adjacent = nth(columns, n_columns - 1) - column == n_columns - 1  # then vectors are added
     transpose_all(tile, ROW, n_columns, n_lanes, rows, SCORE_ROW)
     while lane < n_lanes:
         end, row = _end_of_run(targets, lane, n_lanes), rows + lane * SCORE_ROW
         if end > lane + 1:
             _sum_rows(row, SCORE_ROW, end - lane, n_columns, row)
-        sums = read(targets + lane * WIDE, _WHOLE) + column * WIDE
+        sums = read(targets + lane * WIDE, _WHOLE)
         for n in range(n_columns):
-            write(read(sums + n * WIDE, 0.0) + read(row + n * ITEM, _ZERO) * _LOWER, sums + n * WIDE)
+            place = sums + (column + n if are_adjacent else nth(columns, n)) * WIDE
+            write(read(place, 0.0) + read(row + n * ITEM, _ZERO) * _LOWER, place)
         lane = end

@@ -9,7 +9,7 @@ from cqs.masks.random_pairs import HASH_FACTORS, HASH_SHIFTS, ODD
 
 from .decorators import linked
 from .number import as_real
-from .reading import ROW, TOKEN_BYTES, padded, read, write
+from .reading import ROW, TOKEN_BYTES, nth, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
 
 __all__ = ["hide_at_random"]
@@ -67,8 +67,8 @@ def _where_drawn(typing, queries, key, first, last, this, that):
     return VECTOR_TYPE(int64, int64, int64, int64, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
-@linked(void(*[int64] * 11))
-def hide_at_random(state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room):
+@linked(void(*[int64] * 12))
+def hide_at_random(state, first, stop, tile, n_keys, key_token, listed, tokens, n_rows, lane, n_lanes, room):
     """Set the scores of a tile to -inf where the hash of their pair is in `range(first, stop)`, which is not empty.
 
     See `cqs.masks.random_pairs.RandomPairs` for the state of a head, and `change_scores` for the other arguments.
@@ -81,5 +81,5 @@ def hide_at_random(state, first, stop, tile, n_keys, key_token, tokens, n_rows, 
         queries = room + n * LANES * _HASH_BYTES
         _hash_queries(queries, state)
         for i in range(n_keys):
-            place = tile + i * ROW + n * VECTOR_BYTES
-            store(_where_drawn(queries, key_token + i, first, stop - 1, spread(_NOTHING), load(place)), place)
+            place, key = tile + i * ROW + n * VECTOR_BYTES, key_token + nth(listed, i)
+            store(_where_drawn(queries, key, first, stop - 1, spread(_NOTHING), load(place)), place)

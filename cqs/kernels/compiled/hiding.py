@@ -12,7 +12,7 @@ from cqs.schedule.block_sizes import PANEL
 
 from .decorators import compiled, linked
 from .number import ITEM, as_real
-from .reading import ROW, read, write
+from .reading import ROW, TOKEN_BYTES, nth, read, write
 from .vectors import (
     LANES,
     VECTOR,
@@ -39,6 +39,7 @@ __all__ = [
     "seen_by_lanes",
     "seen_part",
     "seen_where",
+    "tokens_of",
 ]
 
 _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
@@ -69,9 +70,16 @@ class Keys(NamedTuple):
     seen_at: int  # address of the piece's bounds or flags
     token: int  # token number of the piece's first key
     hidden_at: int  # address of flags that hide keys of the piece from all rows; 0 if there are none
+    listed: int  # 0, or the address of their list; then keys are counted in that, and `first` and `hidden_at` are 0
 
 
 _KEYS_TYPE, _EXTENT_TYPE = types.NamedUniTuple(int64, len(Keys._fields), Keys), types.UniTuple(int64, 4)
+
+
+@register_jitable
+def tokens_of(keys, first):
+    """Return a token and a list, such that key number `first + i` is `token + nth(list, i)`."""
+    return (keys.token, keys.listed + first * TOKEN_BYTES) if keys.listed != 0 else (keys.token + first, np.int64(0))
 
 
 @register_jitable
@@ -165,15 +173,15 @@ def _spread_bounds(bounds, n_rows, lane, n_lanes, between):
     return least_first, most_first, least_end, most_end
 
 
-@compiled(void(int64, int64, int64, int64, int64))
-def _hide_outside(scores, key, n_keys, n_vectors, between):
+@compiled(void(*[int64] * 6))
+def _hide_outside(scores, listed, key, n_keys, n_vectors, between):
     """Set scores of a tile to -inf outside the bounds of each lane. `key` is the number of the first key."""
     nothing = spread(_NOTHING)
     for n in range(n_vectors):
         offset = n * VECTOR_BYTES
         first, end = load(between + offset), load(between + ROW + offset)
         for i in range(n_keys):
-            number, place = spread(as_real(key + i)), scores + i * ROW + offset
+            number, place = spread(as_real(nth(listed, key + i))), scores + i * ROW + offset
             score = where_less(number, end, load(place), nothing)
             store(where_less(number, first, nothing, score), place)
 
@@ -190,20 +198,32 @@ def _where_flagged(typing, flags, this, that):
     return VECTOR_TYPE(int64, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
-@linked(void(int64, int64, int64, int64, int64, int64))
-def _hide_flagged(scores, n_keys, hidden, n_rows, lane, n_lanes):
+@linked(void(*[int64] * 8))
+def _hide_flagged(scores, listed, key, n_keys, hidden, n_rows, lane, n_lanes):
     """Set scores of a tile to -inf where `hidden`, which has a byte for each key and row, is set."""
     nothing = spread(_NOTHING)
     for i in range(n_keys):
-        row, j = lane % n_rows, 0
+        of_key, row, j = hidden + nth(listed, key + i) * n_rows, lane % n_rows, 0
         while j < n_lanes:
-            flags, place, n = hidden + i * n_rows + row, scores + i * ROW + j * ITEM, 1
+            flags, place, n = of_key + row, scores + i * ROW + j * ITEM, 1
             if row + LANES <= n_rows and j + LANES <= PANEL:  # lanes beyond `n_lanes` have no effect
                 store(_where_flagged(flags, nothing, load(place)), place)
                 n = LANES
             elif read(flags, np.uint8(0)):
                 write(_NOTHING, place)
             row, j = row + n if row + n < n_rows else 0, j + n
+
+
+@register_jitable
+def _in_list(keys, number):
+    """Return how many keys of a list come before a key of their piece; without a list, its number."""
+    if keys.listed == 0:
+        return number
+    low, high = 0, keys.n
+    while low < high:
+        middle = (low + high) // 2
+        low, high = (middle + 1, high) if nth(keys.listed, middle) < number else (low, middle)
+    return low
 
 
 @compiled(_EXTENT_TYPE(_KEYS_TYPE, int64, int64, int64, int64))
@@ -213,7 +233,8 @@ def seen_by_lanes(keys, n_rows, lane, n_lanes, between):
     For BOUNDED keys, the bounds of each lane are written to `between`, for `hide`. Otherwise, any key may be seen.
     """
     if keys.kind == BOUNDED:
-        return _spread_bounds(keys.seen_at, n_rows, lane, n_lanes, between)
+        ends = _spread_bounds(keys.seen_at, n_rows, lane, n_lanes, between)
+        return _in_list(keys, ends[0]), _in_list(keys, ends[1]), _in_list(keys, ends[2]), _in_list(keys, ends[3])
     end = keys.first + keys.n
     return keys.first, keys.first, end, end
 
@@ -239,6 +260,6 @@ def hide(tile, here, n, keys, seen, n_rows, lane, n_lanes, between):
         _hide_keys(tile, n, keys.hidden_at + here, -(-n_lanes // LANES))
     _, most_first, least_end, _ = seen
     if keys.kind == FLAGGED:
-        _hide_flagged(tile, n, keys.seen_at + here * n_rows, n_rows, lane, n_lanes)
+        _hide_flagged(tile, keys.listed, here, n, keys.seen_at, n_rows, lane, n_lanes)
     elif most_first > here or least_end < here + n:
-        _hide_outside(tile, here, n, -(-n_lanes // LANES), between)
+        _hide_outside(tile, keys.listed, here, n, -(-n_lanes // LANES), between)

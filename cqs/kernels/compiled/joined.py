@@ -9,7 +9,7 @@ from numba.extending import register_jitable
 from cqs.schedule.block_sizes import TILE_KEYS
 
 from .decorators import compiled_for_amx, inlined
-from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where
+from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where, tokens_of
 from .mask_array import Shown, hide_by_array, shown_by_array
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
@@ -78,7 +78,7 @@ def _keys_of(joined, run, first, n):
     kind, place = read(run + _KIND, _WHOLE), read(run + _PLACE, _WHOLE)
     flags = Flags(joined.bounds, joined.hidden, joined.hidden_keys, joined.starts)
     seen, hidden = seen_where(kind, place, flags), hidden_where(read(run, _WHOLE), read(run + _FIRST, _WHOLE), flags)
-    return Keys(0, 0, 0, 0, 0, 0, first, n, kind, seen, read(run + _TOKEN, _WHOLE), hidden)
+    return Keys(0, 0, 0, 0, 0, 0, first, n, kind, seen, read(run + _TOKEN, _WHOLE), hidden, 0)
 
 
 @compiled_for_amx(int64(PANEL_TYPE, _JOINED_TYPE, CHANGE_TYPE, int64, int64))
@@ -95,7 +95,7 @@ def seen_tiles(panel, joined, change, between, words):
             key = max(first, tile * TILE_KEYS)
             flags = keys.hidden_at + key - start if keys.hidden_at != 0 else 0
             n = min(end, (tile + 1) * TILE_KEYS) - key
-            if not are_hidden(flags, n) and shown_by_array(change, panel, keys.token + key - start, n, words).n > 0:
+            if not are_hidden(flags, n) and shown_by_array(change, panel, keys, key - start, n, words).n > 0:
                 tiles |= np.int64(1) << tile
         run, start = run + _RUN_BYTES, start + n_keys
     return tiles
@@ -112,10 +112,10 @@ def mask_tile(panel, joined, change, scores, here, n, between, noted, words):
             keys, tile = _keys_of(joined, run, first, end - first), scores + (start + first - here) * ROW
             if change.is_made:
                 n_rows, lane, n_lanes = lanes
-                token = keys.token + first
-                change_scores(change, tile, end - first, token, panel.tokens, n_rows, lane, n_lanes, noted)
+                tokens = tokens_of(keys, first)
+                change_scores(change, tile, end - first, tokens, panel.tokens, n_rows, lane, n_lanes, noted)
             seen = seen_by_lanes(keys, *lanes, between)
             hide(tile, first, end - first, keys, seen, *lanes, between)
-            shown = shown_by_array(change, panel, keys.token + first, end - first, words)
+            shown = shown_by_array(change, panel, keys, first, end - first, words)
             hide_by_array(tile, Shown(0, end - first, shown.words), panel.n_lanes)
         run, start = run + _RUN_BYTES, start + n_keys

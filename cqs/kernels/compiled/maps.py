@@ -12,18 +12,18 @@ from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 from .bins import WIDE, add_to_bins
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, is_of_few, part_of_block, score_few
-from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_part, seen_where
-from .mask_array import WORD_ITEMS, array_hides_all, hide_by_array, shown_by_array
+from .hiding import Flags, hide, seen_by_lanes, seen_part, tokens_of
+from .mask_array import WORD_ITEMS, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
 from .prefetching import span_of
 from .products import score_tile
-from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, readable, transpose_all, write
+from .reading import ROW, address_of, copy_queries, nth, pack_queries, padded, pitch, read, transpose_all, write
 from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head, change_scores
 from .sharing import next_item
-from .tiles import access_of, fill, tile_at
+from .tiles import fill, next_tile, tile_at
 from .vectors import LANES, VECTOR_BYTES, load, store
 
 __all__ = ["Room", "room_sizes", "sum_weights"]
@@ -43,8 +43,8 @@ class Room(NamedTuple):
     corrections: int  # of each lane: e^-rest; the address is 0 if there are none
     targets: int  # of each lane; see `add_to_bins`
     between: int  # for `seen_by_lanes`
-    noted: int  # for `change_scores`
-    words: int  # for `shown_by_array`
+    noted: int  # for `change_scores`, and then for the columns of `add_to_bins`
+    words: int  # for `shown_by_array` or `list_keys`
 
 
 _ROOM, _OF_ROWS = types.NamedUniTuple(int64, len(Room._fields), Room), types.Array(REAL, 2, "C", readonly=True)
@@ -92,7 +92,7 @@ def _add_tile(panel, keys, ahead, change, room, factor, columns):
     lane, n_lanes, n_vectors, tile = panel.lane, panel.n_lanes, -(-panel.n_lanes // LANES), room.tile
     seen = seen_by_lanes(keys, panel.n_rows, lane, n_lanes, room.between)
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
-    shown = shown_by_array(change, panel, keys.token + key, n, room.words)
+    shown = shown_by_array(change, panel, keys, key, n, room.words)
     key, n = key + shown.first, shown.n
     if n <= 0:
         return
@@ -103,7 +103,7 @@ def _add_tile(panel, keys, ahead, change, room, factor, columns):
     else:
         score_tile(k, keys.k_row, n, panel.queries, n_vectors, panel.depth, panel.part, tile, ahead)
     if change.is_made:
-        change_scores(change, tile, n, keys.token + key, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
+        change_scores(change, tile, n, tokens_of(keys, key), panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
     hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
     hide_by_array(tile, shown, n_lanes)
     rounding = round_small_to_zero()
@@ -112,23 +112,21 @@ def _add_tile(panel, keys, ahead, change, room, factor, columns):
     for offset in range(0, n_lanes * ITEM if room.corrections != 0 else 0, VECTOR_BYTES):
         for place in range(tile + offset, tile + n * ROW, ROW):
             store(load(place) * load(room.corrections + lane * ITEM + offset), place)
-    add_to_bins(tile, n, n_lanes, columns + key * WIDE, room.targets + lane * WIDE, room.rows)
+    for i in range(n):
+        write(read(columns + nth(keys.listed, key + i) * WIDE, np.int64(0)), room.noted + i * WIDE)
+    add_to_bins(tile, n, n_lanes, room.noted, room.targets + lane * WIDE, room.rows)
 
 
 @inlined
 def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, factor, columns):
     """Add the weights of a block and the keys of run `p` to their bins. The block's runs end before number `end`."""
-    kind, hidden, n_panels = runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags), n_panels_of(block)
-    for key in range(0, runs[p, 2], TILE_KEYS):
-        rows = tile_at(chunks, batch, head, runs, p, key, TILE_KEYS)[0]
-        n, hidden_here = rows.n, hidden + key if hidden != 0 else 0
-        if are_hidden(hidden_here, n) or array_hides_all(change, block, runs[p, 5] + key, n):
-            continue
-        k = readable(rows, room.keys, block.depth, access_of(block, rows))
-        keys, ahead = Keys(*k, *k, key, n, kind, seen_where(kind, runs[p, 4], flags), runs[p, 5], hidden), (k[0], 0)
-        next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
-        for i in range(n_panels):
-            if i == n_panels - 1 and next_p < end:
+    key, n_panels = np.int64(0), n_panels_of(block)
+    while key < runs[p, 2]:
+        keys, key = next_tile(chunks, batch, head, runs, p, key, TILE_KEYS, block, room, 0, flags, change)
+        next_p, next_key = (p, key) if key < runs[p, 2] else (p + 1, 0)
+        ahead = keys.k, 0
+        for i in range(n_panels if keys.n > 0 else 0):
+            if i == n_panels - 1 and next_p < end and keys.listed == 0:
                 ahead = span_of(tile_at(chunks, batch, head, runs, next_p, next_key, TILE_KEYS)[0])
             _add_tile(panel_of(block, i), keys, ahead, change, room, factor, columns)
 
@@ -154,7 +152,7 @@ def sum_weights(
     lse, rest : REAL, `(heads, T)`
         Log-sum-exps, for the heads of all batch entries, and their rounding errors, if there are `Room.corrections`.
     row_bins, column_bins : int64, `(T,)` and `(S,)`
-        Row of `sums` for each query, and column for each key. They do not decrease, and skip none within a chunk.
+        Row of `sums` for each query, and column for each key. They do not decrease.
     sums : float64, `(heads, r, c)`
         Accumulator.
     query_factor, factor : REAL

@@ -2,6 +2,8 @@
 
 The array has a row for each query, and a tile has one for each key. Words need no transposition: a vector has a word of
 each lane, and the same bit of all of them belongs to one row of the tile.
+
+In a union with a window or sinks, their keys are added to the bits; see `cqs.kernels.numba.arrays`.
 """
 
 from typing import NamedTuple
@@ -17,13 +19,24 @@ from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 from .decorators import linked
 from .number import ITEM, as_real
 from .reading import ROW, TOKEN_BYTES, padded, read, write
+from .scores import CHANGE_TYPE
 from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
 
-__all__ = ["WORD_ITEMS", "Shown", "array_hides_all", "hide_by_array", "shown_by_array"]
+__all__ = [
+    "BITS",
+    "WORD_ITEMS",
+    "Shown",
+    "array_hides_all",
+    "hide_by_array",
+    "next_in_band",
+    "shown_by_array",
+    "shown_word",
+    "word_of",
+]
 
-_BITS, _WORD_BYTES = 32, 4
-_WORD, _WORD_ROW = ir.IntType(_BITS), PANEL * _WORD_BYTES
-WORD_ITEMS = -(-TILE_KEYS // _BITS) * _WORD_ROW // ITEM  # size of the buffer for the words of a tile, in numbers
+BITS, _WORD_BYTES = 32, 4
+_WORD, _WORD_ROW = ir.IntType(BITS), PANEL * _WORD_BYTES
+WORD_ITEMS = -(-TILE_KEYS // BITS) * _WORD_ROW // ITEM  # size of the buffer for the words of a tile, in numbers
 _NOTHING = as_real(-np.inf)
 
 
@@ -43,7 +56,7 @@ def _load_word(typing, address):
     """Return 32 consecutive booleans as bits, the first as the lowest."""
 
     def generate(_, builder, __, args):
-        kind = ir.VectorType(ir.IntType(8), _BITS)
+        kind = ir.VectorType(ir.IntType(8), BITS)
         booleans = builder.load(pointer(builder, args[0], kind), align=1)
         bits = builder.icmp_unsigned("!=", booleans, ir.Constant(kind, None))
         return builder.zext(builder.bitcast(bits, _WORD), args[0].type)
@@ -52,23 +65,50 @@ def _load_word(typing, address):
 
 
 @register_jitable
-def _word(row, first, end):
+def word_of(row, first, end):
     """Return up to 32 booleans of a row as bits. Nothing is read before the row, or from `end` on."""
-    if end >= _BITS:
-        return _load_word(row + end - _BITS) >> (first + _BITS - end)
+    if end >= BITS:
+        return _load_word(row + end - BITS) >> (first + BITS - end)
     word = 0
     for i in range(end):
         word |= np.int64(read(row + i, np.uint8(0)) != 0) << i
     return word
 
 
+@register_jitable(forceinline=True)
+def _bits_before(end, n):
+    """Return n bits, of which those before number `end` are set."""
+    return (1 << min(max(end, 0), n)) - 1
+
+
+@register_jitable(forceinline=True)
+def shown_word(change, query, key_token, first, end):
+    """Return the `word_of` a query's row, which begins with `key_token`, with the keys of the band and the sinks."""
+    word = word_of(change.mask + query * change.mask_row + key_token, first, end)
+    if change.band_keys != 0 or change.n_sinks != 0:
+        start, n = query + change.band_start - key_token - first, end - first
+        word |= _bits_before(start + change.band_keys, n) & ~_bits_before(start, n)
+        word |= _bits_before(change.n_sinks - key_token - first, n)
+    return word
+
+
+@register_jitable
+def next_in_band(change, tokens, n_rows, key_token, end):
+    """Return the first token from `key_token` on that the band shows to any of some rows; at most `end`."""
+    for row in range(n_rows if change.band_keys != 0 else 0):
+        start = read(tokens + row * TOKEN_BYTES, np.int64(0)) + change.band_start
+        if start + change.band_keys > key_token:
+            end = min(end, max(start, key_token))
+    return end
+
+
 @linked(boolean(*[int64] * 5))
 def _are_false(array, row_bytes, n_keys, tokens, n_rows):
     for row in range(n_rows - 1, -1, -1):  # later queries usually see more
         booleans, some = array + read(tokens + row * TOKEN_BYTES, np.int64(0)) * row_bytes, 0
-        for first in range(0, n_keys - _BITS, _BITS):
+        for first in range(0, n_keys - BITS, BITS):
             some |= _load_word(booleans + first)
-        if some | _word(booleans, max(n_keys - _BITS, 0), n_keys) != 0:
+        if some | word_of(booleans, max(n_keys - BITS, 0), n_keys) != 0:
             return False
     return True
 
@@ -76,17 +116,22 @@ def _are_false(array, row_bytes, n_keys, tokens, n_rows):
 @register_jitable
 def array_hides_all(change, block, key_token, n_keys):
     """Return whether the array of a `Change` hides all of these keys from a block. They need not be copied then."""
-    return change.mask != 0 and _are_false(change.mask + key_token, change.mask_row, n_keys, block.tokens, block.n_rows)
+    end = key_token + n_keys
+    if change.mask == 0 or key_token < change.n_sinks:
+        return False
+    if next_in_band(change, block.tokens, block.n_rows, key_token, end) < end:
+        return False
+    return _are_false(change.mask + key_token, change.mask_row, n_keys, block.tokens, block.n_rows)
 
 
-@linked(_SHOWN_TYPE(*[int64] * 8))
-def _read_words(array, row_bytes, n_keys, tokens, n_rows, lane, n_lanes, words):
+@linked(_SHOWN_TYPE(CHANGE_TYPE, *[int64] * 7))
+def _read_words(change, key_token, n_keys, tokens, n_rows, lane, n_lanes, words):
     least, most, is_mixed = TILE_KEYS, -1, False
-    for first in range(0, n_keys, _BITS):  # the outer loop, so that more rows wait for memory at the same time
-        end, row, of_lanes = min(first + _BITS, n_keys), lane % n_rows, words + first // _BITS * _WORD_ROW
+    for first in range(0, n_keys, BITS):  # the outer loop, so that more rows wait for memory at the same time
+        end, row, of_lanes = min(first + BITS, n_keys), lane % n_rows, words + first // BITS * _WORD_ROW
         some, every = 0, -1
         for j in range(n_lanes):
-            word = _word(array + read(tokens + row * TOKEN_BYTES, np.int64(0)) * row_bytes, first, end)
+            word = shown_word(change, read(tokens + row * TOKEN_BYTES, np.int64(0)), key_token, first, end)
             write(np.uint32(word), of_lanes + j * _WORD_BYTES)
             some, every, row = some | word, every & word, row + 1 if row + 1 < n_rows else 0
         for j in range(n_lanes, padded(n_lanes)):
@@ -98,15 +143,14 @@ def _read_words(array, row_bytes, n_keys, tokens, n_rows, lane, n_lanes, words):
 
 
 @register_jitable
-def shown_by_array(change, panel, key_token, n_keys, words):
-    """Return what the array of a `Change` shows a panel of at most `TILE_KEYS` keys; all if there is no array.
+def shown_by_array(change, panel, keys, first, n_keys, words):
+    """Return what the array of a `Change` shows a panel of at most `TILE_KEYS` keys; all without one, or of a list.
 
-    `key_token` is the token number of the first key, and `words` a buffer for `WORD_ITEMS` numbers.
+    `first` is the number of the first key, as in `Keys`, and `words` a buffer for `WORD_ITEMS` numbers.
     """
-    if change.mask == 0:
+    if change.mask == 0 or keys.listed != 0:
         return Shown(0, n_keys, 0)
-    array = change.mask + key_token
-    return _read_words(array, change.mask_row, n_keys, panel.tokens, panel.n_rows, panel.lane, panel.n_lanes, words)
+    return _read_words(change, keys.token + first, n_keys, panel.tokens, panel.n_rows, panel.lane, panel.n_lanes, words)
 
 
 @intrinsic
@@ -127,7 +171,7 @@ def _where_set(typing, words, bit, this, that):
 def hide_by_array(tile, shown, n_lanes):
     """Set hidden scores to -inf, in a tile that begins with the first key of `shown`."""
     for i in range(shown.n if shown.words != 0 else 0):
-        word, bit = divmod(shown.first + i, _BITS)
+        word, bit = divmod(shown.first + i, BITS)
         for n in range(PANEL // LANES):  # a constant, so that the loop is unrolled
             if n * LANES < n_lanes:
                 words = shown.words + word * _WORD_ROW + n * LANES * _WORD_BYTES

@@ -18,14 +18,17 @@ __all__ = [
     "HALVES_IN_PLACE",
     "IN_PLACE",
     "ROW",
+    "ROWS_TYPE",
     "TOKEN_BYTES",
     "Rows",
     "address_of",
+    "copy_listed",
     "copy_queries",
     "copy_row",
     "copy_rows",
     "is_contiguous",
     "locate",
+    "nth",
     "pack_queries",
     "padded",
     "pitch",
@@ -94,6 +97,12 @@ def write(typing, number, address):
     return types.void(number, int64), generate
 
 
+@register_jitable(forceinline=True)
+def nth(listed, i):
+    """Return number i of a list of keys, or i itself if its address is 0; see `cqs.kernels.compiled.gathering`."""
+    return read(listed + i * TOKEN_BYTES, np.int64(0)) if listed != 0 else i
+
+
 @compiled(REAL(int64, int64))
 def _number(address, kind):
     """Return the number at an address."""
@@ -139,6 +148,16 @@ def copy_row(row, item_bytes, kind, width, factor, target, target_width):
 
 
 @linked(void(*[int64] * 6))
+def copy_listed(row, item_bytes, kind, listed, n, target):
+    """Copy the first n numbers of a row, or those in a list, and fill the last vector with zeros."""
+    if listed == 0:
+        copy_row(row, item_bytes, kind, n, _ONE, target, padded(n))
+        return
+    for i in range(padded(n)):
+        write(_number(row + nth(listed, i) * item_bytes, kind) if i < n else _ZERO, target + i * ITEM)
+
+
+@linked(void(*[int64] * 6))
 def copy_rows(rows, row_bytes, n_rows, width, target, target_row):
     """Copy rows whose width is a multiple of `LANES`. Source and target have row strides in bytes."""
     for i in range(n_rows):
@@ -174,6 +193,9 @@ class Rows(NamedTuple):
     n: int
 
 
+ROWS_TYPE = types.NamedUniTuple(int64, len(Rows._fields), Rows)
+
+
 @register_jitable
 def _rows(place, head, first, n):
     return Rows(place[0] + head * place[1] + first * place[2], place[2], place[3], place[4], place[5], n)
@@ -191,7 +213,7 @@ def is_contiguous(rows):
     return 0 < rows.item_bytes <= ITEM and rows.row_bytes == rows.width * rows.item_bytes
 
 
-@linked(types.UniTuple(int64, 3)(types.NamedUniTuple(int64, len(Rows._fields), Rows), int64, int64, int64))
+@linked(types.UniTuple(int64, 3)(ROWS_TYPE, int64, int64, int64))
 def readable(rows, room, room_width, access):
     """Return the address, row stride in bytes and dtype from which to read some `Rows`.
 

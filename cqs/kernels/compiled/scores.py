@@ -11,7 +11,7 @@ from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .prefetching import prefetch
-from .reading import ROW, TOKEN_BYTES, address_of, copy_row, padded, read, write
+from .reading import ROW, TOKEN_BYTES, address_of, copy_listed, copy_row, nth, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, add_transposed, larger, load, rounded_product, spread, store
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_row", "change_scores"]
@@ -21,7 +21,7 @@ _KEYS_BYTES, _ADDRESS_BYTES = TILE_KEYS * ITEM, 8
 CHANGE_ITEMS = PANEL * (_ADDRESS_BYTES + _KEYS_BYTES) // ITEM  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 12)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 15)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
 
@@ -35,7 +35,8 @@ def change_of_head(change, of_heads, slopes, head):
     return Change(
         change.is_made, change.factor, change.cap, slope, of_heads[head, 2], of_heads[head, 0],
         change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
-        change.bias_head, of_slopes, of_heads[head, 3], change.mask_row,
+        change.bias_head, of_slopes, of_heads[head, 3], change.mask_row, of_heads[head, 4], change.band_keys,
+        change.n_sinks,
     )  # fmt: skip
 
 
@@ -54,12 +55,14 @@ def _scale(tile, n_keys, n_vectors, factor, cap):
             store(score, place)
 
 
-@linked(void(int64, int64, int64, REAL, int64, int64))
-def _subtract_distances(tile, n_keys, n_vectors, factor, slopes, distances):
+@linked(void(int64, int64, int64, REAL, int64, int64, int64))
+def _subtract_distances(tile, n_keys, n_vectors, factor, slopes, distances, listed):
     """Scale a tile, and subtract slope times distance, given each lane's slope and distance from the first key."""
     for offset in range(0, n_vectors * VECTOR_BYTES, VECTOR_BYTES):
         slope, from_first, key = load(slopes + offset), load(distances + offset), spread(_ZERO)
         for i in range(n_keys):
+            if listed != 0:
+                key = spread(as_real(nth(listed, i)))
             place, distance = tile + i * ROW + offset, larger(from_first - key, key - from_first)
             store(rounded_product(load(place), spread(factor)) - slope * distance, place)
             key = key + spread(_ONE)
@@ -103,24 +106,27 @@ def _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, places):
         head, row = (head, row + 1) if row + 1 < n_rows else (head + 1, 0)
 
 
-@linked(void(CHANGE_TYPE, *[int64] * 4))
-def _make_readable(change, n_keys, n_lanes, places, rows):
+@linked(void(CHANGE_TYPE, *[int64] * 5))
+def _make_readable(change, listed, n_keys, n_lanes, places, rows):
     """Copy the rows of a bias unless they are whole vectors of this type, and replace their addresses.
 
     Lanes that fill the last vector get zeros.
     """
-    is_readable = change.bias_kind == OWN_KIND and change.bias_item == ITEM and n_keys % LANES == 0
+    is_readable = change.bias_kind == OWN_KIND and change.bias_item == ITEM and n_keys % LANES == 0 and listed == 0
     for j in range(n_lanes if is_readable else 0, padded(n_lanes)):
         place, copy, n = places + j * _ADDRESS_BYTES, rows + j * _KEYS_BYTES, n_keys if j < n_lanes else 0
         row = read(place, _WHOLE)
-        for offset in range(0, n * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
-            prefetch(row + n * change.bias_item + offset)
-        copy_row(row, change.bias_item, change.bias_kind, n, _ONE, copy, padded(n_keys))
+        if listed != 0 and j < n_lanes:
+            copy_listed(row, change.bias_item, change.bias_kind, listed, n, copy)
+        else:
+            for offset in range(0, n * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
+                prefetch(row + n * change.bias_item + offset)
+            copy_row(row, change.bias_item, change.bias_kind, n, _ONE, copy, padded(n_keys))
         write(copy, place)
 
 
-@linked(void(CHANGE_TYPE, int64, int64, int64, int64, int64, int64, int64, int64))
-def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room):
+@linked(void(CHANGE_TYPE, int64, int64, types.UniTuple(int64, 2), *[int64] * 5))
+def change_scores(change, tile, n_keys, key_tokens, tokens, n_rows, lane, n_lanes, room):
     """Turn a tile of products into scores, in place.
 
     Parameters
@@ -129,8 +135,10 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
         Changes of the scores.
     tile : address of REAL numbers
         Products, with a row for each key and a column for each lane.
-    n_keys, key_token : int
-        Number of keys, and token number of the first.
+    n_keys : int
+        Number of keys.
+    key_tokens : (int, int)
+        Their token numbers; see `tokens_of`.
     tokens : address of int64 numbers
         Token numbers of the block's rows.
     n_rows, lane, n_lanes : int
@@ -140,30 +148,30 @@ def change_scores(change, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes
         Buffer for `CHANGE_ITEMS` numbers.
     """
     n_vectors, rows, factor = -(-n_lanes // LANES), room + PANEL * _ADDRESS_BYTES, change.factor
-    has_heads = lane + n_lanes > n_rows
+    (key_token, listed), has_heads = key_tokens, lane + n_lanes > n_rows
     if change.cap != _ZERO:
         _scale(tile, n_keys, n_vectors, factor, change.cap)
         factor = _ONE
     if change.slope != _ZERO or (change.slopes != 0 and has_heads):
         _note_slopes(change, key_token, tokens, n_rows, lane, n_lanes, rows, room)
-        _subtract_distances(tile, n_keys, n_vectors, factor, rows, room)
+        _subtract_distances(tile, n_keys, n_vectors, factor, rows, room, listed)
     elif change.bias == 0:
         _scale(tile, n_keys, n_vectors, factor, _ZERO)
     elif change.bias_row != 0 or (change.bias_head != 0 and has_heads):
         _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, room)
-        _make_readable(change, n_keys, n_lanes, room, rows)
+        _make_readable(change, listed, n_keys, n_lanes, room, rows)
         _add_rows(tile, n_keys, n_vectors, factor, room)
     else:  # the same for all queries, as for padding
         place = change.bias + key_token * change.bias_item
-        copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, rows, padded(n_keys))
+        copy_listed(place, change.bias_item, change.bias_kind, listed, n_keys, rows)
         _add_to_keys(tile, n_keys, n_vectors, factor, rows)
     first, stop = change.first_hash, change.end_hash
     if first < stop:
-        hide_at_random(change.state, first, stop, tile, n_keys, key_token, tokens, n_rows, lane, n_lanes, room)
+        hide_at_random(change.state, first, stop, tile, n_keys, key_token, listed, tokens, n_rows, lane, n_lanes, room)
 
 
-@linked(void(CHANGE_TYPE, *[int64] * 6))
-def change_row(change, row, n_keys, key_token, token, head, room):
+@linked(void(CHANGE_TYPE, *[int64] * 7))
+def change_row(change, row, n_keys, key_token, listed, token, head, room):
     """Do what `change_scores` does, except for dropping, to the products of one query, which are side by side.
 
     `token` is the number of the query, and `head` is counted from the first head of the block.
@@ -172,11 +180,12 @@ def change_row(change, row, n_keys, key_token, token, head, room):
     slope = read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope
     if change.bias != 0:
         place = change.bias + head * change.bias_head + token * change.bias_row + key_token * change.bias_item
-        copy_row(place, change.bias_item, change.bias_kind, n_keys, _ONE, room, padded(n_keys))
+        copy_listed(place, change.bias_item, change.bias_kind, listed, n_keys, room)
         factor = spread(_ONE)
     elif slope != _ZERO:
-        for i in range(padded(n_keys)):
-            write(as_real(abs(token + change.offset - key_token - i)), room + i * ITEM)
+        store(spread(_ZERO), room + (padded(n_keys) - LANES) * ITEM)
+        for i in range(n_keys):
+            write(as_real(abs(token + change.offset - key_token - nth(listed, i))), room + i * ITEM)
         factor = spread(-slope)
     else:
         return

@@ -9,6 +9,7 @@ from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 from .decorators import compiled, inlined, linked, of_vectors
 from .dots import SCORE_ROW, is_of_few, score_few
 from .functions import LIFT, two_sum, weight_of
+from .gathering import NOT_LISTED, gathered, list_keys
 from .hashing import hide_at_random
 from .hiding import (
     Keys,
@@ -21,6 +22,7 @@ from .hiding import (
     seen_by_lanes,
     seen_part,
     seen_where,
+    tokens_of,
 )
 from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
@@ -58,11 +60,11 @@ from .vectors import (
 
 __all__ = [
     "FOLD_KEYS",
-    "access_of",
     "add_keys",
     "compared",
     "fill",
     "fold",
+    "next_tile",
     "raise_tops",
     "rescale",
     "tile_at",
@@ -174,15 +176,17 @@ def _weigh_rows(scores, n_keys, n_lanes, factor, tops, totals, factors):
 @inlined
 def _change_and_hide_rows(panel, keys, key, n, seen, shown, change, room):
     """Apply changes and the mask to the rows of `score_few`. For a mask, which few tiles need, they become a tile."""
-    key_token, n_rows, n_lanes, tile = keys.token + key, panel.n_rows, panel.n_lanes, room.tile
+    (key_token, listed), n_rows, n_lanes, tile = tokens_of(keys, key), panel.n_rows, panel.n_lanes, room.tile
     for j in range(n_lanes if change.is_made else 0):
         token = read(panel.tokens + j % n_rows * TOKEN_BYTES, np.int64(0))
-        change_row(change, room.rows + j * SCORE_ROW, n, key_token, token, j // n_rows, room.noted)
+        change_row(change, room.rows + j * SCORE_ROW, n, key_token, listed, token, j // n_rows, room.noted)
     first, stop = change.first_hash, change.end_hash
     if first < stop or shown.words != 0 or hides_any(key, n, keys, seen):
         transpose_all(room.rows, SCORE_ROW, n_lanes, n, tile, ROW)
         if first < stop:
-            hide_at_random(change.state, first, stop, tile, n, key_token, panel.tokens, n_rows, 0, n_lanes, room.noted)
+            hide_at_random(
+                change.state, first, stop, tile, n, key_token, listed, panel.tokens, n_rows, 0, n_lanes, room.noted
+            )
         hide(tile, key, n, keys, seen, n_rows, 0, n_lanes, room.between)
         hide_by_array(tile, shown, n_lanes)
         transpose_all(tile, ROW, n, n_lanes, room.rows, SCORE_ROW)
@@ -242,7 +246,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     """Add the keys of one tile to the sums of a panel, and prefetch the next."""
     seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, room.between)
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
-    shown = shown_by_array(change, panel, keys.token + key, n, room.words)
+    shown = shown_by_array(change, panel, keys, key, n, room.words)
     key, n = key + shown.first, shown.n
     if n <= 0:
         return
@@ -257,7 +261,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
         tile, of_lane, of_key, n_vectors = room.tile, ITEM, ROW, -(-n_lanes // LANES)
         score_tile(k, keys.k_row, n, panel.queries, n_vectors, panel.depth, panel.part, tile, k_ahead)
         if change.is_made:
-            change_scores(change, tile, n, keys.token + key, panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
+            change_scores(change, tile, n, tokens_of(keys, key), panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
         hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
         hide_by_array(tile, shown, n_lanes)
         grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
@@ -274,12 +278,39 @@ def tile_at(chunks, batch, head, runs, p, key, most_keys):
 
 
 @register_jitable
-def access_of(block, rows):
+def _access_of(block, rows):
     """Return how a block reads keys or values; see `readable`."""
     if is_of_few(block):
         return HALVES_IN_PLACE
     is_brief = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE
     return IN_PLACE if is_brief and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
+
+
+@inlined
+def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values, flags, change):
+    """Return the `Keys` of the tile from number `key` of run `p` on, and the key to continue with.
+
+    There are none if an array hides them. `values` is the buffer for values, or 0 if they are not needed.
+    """
+    k_rows, v_rows = tile_at(chunks, batch, head, runs, p, key, most_keys)
+    n, kind, token, hidden = k_rows.n, runs[p, 3], runs[p, 5], hidden_where(runs[p, 0], runs[p, 1], flags)
+    seen_at, hidden_here = seen_where(kind, runs[p, 4], flags), hidden + key if hidden != 0 else 0
+    n_listed, end = list_keys(change, block, runs[p], hidden, key, n, is_of_few(block), room.words)
+    if n_listed != NOT_LISTED:
+        k_rows, v_rows = locate(chunks, batch, runs[p, 0], head, runs[p, 1], n_listed)
+        k = gathered(k_rows, room.words, room.keys, block.depth)
+        v = gathered(v_rows, room.words, values, block.width) if values != 0 else k
+        return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, room.words), end
+    if are_hidden(hidden_here, n) or array_hides_all(change, block, token + key, n):
+        return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
+    k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows))
+    if values != 0:
+        # for few queries, a copy would take a fifth of the time
+        is_cleared = not is_of_few(block) and is_any_hidden(hidden_here, n)
+        v = readable(v_rows, values, block.width, COPIED if is_cleared else _access_of(block, v_rows))
+        if is_cleared:
+            clear_hidden(v[0], v[1], block.width, hidden_here, n)
+    return Keys(*k, *v, key, n, kind, seen_at, token, hidden, 0), key + n
 
 
 @inlined
@@ -289,23 +320,13 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     Return their number, and the run and key to continue with. See `attend` for the arguments, and for the buffers in
     `room`. The runs of the block end before number `end`.
     """
-    k_rows, v_rows = tile_at(chunks, batch, head, runs, p, key, most_keys)
-    n, kind, hidden = k_rows.n, runs[p, 3], hidden_where(runs[p, 0], runs[p, 1], flags)
-    next_p, next_key = (p, key + n) if key + n < runs[p, 2] else (p + 1, 0)
-    hidden_here = hidden + key if hidden != 0 else 0
-    if not (are_hidden(hidden_here, n) or array_hides_all(change, block, runs[p, 5] + key, n)):
-        k = readable(k_rows, room.keys, block.depth, access_of(block, k_rows))
-        # for few queries, a copy would take a fifth of the time
-        is_cleared = not is_of_few(block) and is_any_hidden(hidden_here, n)
-        v = readable(v_rows, room.values, block.width, COPIED if is_cleared else access_of(block, v_rows))
-        if is_cleared:
-            clear_hidden(v[0], v[1], block.width, hidden_here, n)
-        round_small_to_zero()
-        keys = Keys(*k, *v, key, n, kind, seen_where(kind, runs[p, 4], flags), runs[p, 5], hidden)
-        k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
-        for i in range(n_panels):
-            if i == n_panels - 1 and next_p < end:
-                next_k, next_v = tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
-                k_ahead, v_ahead = span_of(next_k), span_of(next_v)
-            _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)
-    return n, next_p, next_key
+    keys, after = next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, room.values, flags, change)
+    next_p, next_key = (p, after) if after < runs[p, 2] else (p + 1, 0)
+    round_small_to_zero()
+    k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
+    for i in range(n_panels if keys.n > 0 else 0):
+        if i == n_panels - 1 and next_p < end and keys.listed == 0:
+            next_k, next_v = tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
+            k_ahead, v_ahead = span_of(next_k), span_of(next_v)
+        _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)
+    return after - key if keys.n == 0 else keys.n, next_p, next_key

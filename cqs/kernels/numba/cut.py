@@ -80,11 +80,12 @@ class CallCut:
     def blocks(self) -> list[range]:
         """The blocks that the rows are cut into."""
         region, small = self.variation.common, _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
-        masked = most_rows(region, self.block.rows, self.block.table_bytes)
+        most = self.variation.most_rows(self.block.rows)
+        masked = most_rows(region, most, self.block.table_bytes)
         mask, n_kv_heads = self.variation.tabled.mask, self.shape.batch * self.shape.kv_heads
         if not mask.has_edges and mask.is_shared and n_kv_heads >= _MANY_HEADS:  # a block computes all that it reaches
             masked = int(min(masked, max(mask.most_seen / _BLOCKS_OF_A_WINDOW, PANEL)))
-        return row_blocks(region, self.block.rows, masked, small, least_rows(region), LONGEST_VECTOR)
+        return row_blocks(region, most, masked, small, least_rows(region), LONGEST_VECTOR)
 
     @lazy_property
     def heads(self) -> Integers:
@@ -205,7 +206,8 @@ def cut_of(
 ) -> CallCut:
     """Return the `CallCut` of queries `(*B, H, T, D)` and chunks whose values are `(*B, G, s, E)`, for any s."""
     shape = shape_of_call(q_shape, kv_shape, sizes, itemsize, region)
-    return CallCut(shape, Variation(region, entries, q_shape[:-2], shape.shared), sizes, block_bytes, pieces, most_work)
+    variation = Variation(region, entries, q_shape[:-2], shape.shared)
+    return CallCut(shape, variation, sizes, block_bytes, 0 if pieces and variation.is_sparse else pieces, most_work)
 
 
 last_cut_of = lru_cache(maxsize=64)(cut_of)  # cached, for calls that are `worth_remembering`

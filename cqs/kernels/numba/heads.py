@@ -12,12 +12,14 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
+from cqs.kernels.numba.arrays import MaskArray, without_array
 from cqs.kernels.numba.layouts import Layouts
-from cqs.kernels.numba.masks import without_array, without_hidden_keys, without_idle_rules, without_random_pairs
+from cqs.kernels.numba.masks import without_hidden_keys, without_idle_rules, without_random_pairs
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
 from cqs.kernels.numba.scores import Changes, changes_of, no_changes
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.spans import table_of_spans
+from cqs.kernels.numba.sparse_arrays import are_rows_better_alone, share_shown
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
 from cqs.masks import NoMask
@@ -36,6 +38,8 @@ _MOST_EVALUATED = 4 * MOST_PAIRS  # of a mask that is evaluated as a whole; a la
 _MOST_KEYS = 2048  # of such a mask; flags take long for each key
 _KEYS_OF_ONE_ROW = 8192  # the same for a single row, as in decoding; measured on Zen 3
 _MOST_OF_BLOCKS = MOST_PAIRS // 2  # pairs of a block-sparse mask, whose own call would skip most pairs
+_ROWS_OF_A_BAND = 128  # keys are only gathered outside of the bands of all rows of a block
+_FEW_SHOWN = 0.3  # share of the keys; AMX, which gathers none, takes 0.3 to 0.5 of the time of vectors
 
 
 class _Parts(NamedTuple):
@@ -43,7 +47,7 @@ class _Parts(NamedTuple):
 
     tabled: Region
     random: RandomPairs | None
-    array: Booleans | None
+    array: MaskArray | None
     hidden_keys: Booleans
     masks: Sequence[Index]
 
@@ -112,6 +116,31 @@ class Variation:
     def n_alike(self) -> int:
         """Most heads that may be computed side by side; see `Region.n_alike`."""
         return self.region.n_alike(self.shared)
+
+    def most_rows(self, n_rows: int) -> int:
+        """Return the most rows of a block: `n_rows`, unless fewer let the loops gather the keys that an array shows."""
+        array = self._parts.array
+        if array is not None and array.is_of_keys and array.band_keys:
+            return min(n_rows, _ROWS_OF_A_BAND)
+        return 1 if self._has_single_rows else n_rows
+
+    @lazy_property
+    def _has_single_rows(self) -> bool:
+        array, scores = self._parts.array, self.region.scores
+        n_heads = 1 if scores is not None and scores.bias is not None else self.n_alike  # that all passes join
+        return (
+            array is not None and self.tabled.mask.most_spans > 0 and are_rows_better_alone(self.tabled, array, n_heads)
+        )
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the loops gather so few of the keys that vectors are faster than AMX."""
+        array, hidden = self._parts.array, self.hidden_keys
+        if array is None:
+            return bool(np.count_nonzero(hidden) > (1 - _FEW_SHOWN) * len(hidden))
+        if array.is_of_keys or self.region.n_rows == 1:
+            return share_shown(self.tabled, array) < _FEW_SHOWN
+        return self._has_single_rows
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""

@@ -7,12 +7,13 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from cqs.kernels.numba.arrays import MaskArray
 from cqs.kernels.numba.tables import KINDS
 from cqs.kernels.region import Region
 from cqs.masks.random_pairs import RandomPairs
 from cqs.problem import dtype_name
 from cqs.scores import ALiBi, Relative, Scores, numbers_of
-from cqs.types import Booleans, Integers
+from cqs.types import Integers
 
 __all__ = ["REALS", "Change", "Changes", "changes_of", "is_compiled", "no_changes", "offsets_of"]
 
@@ -41,6 +42,9 @@ class Change(NamedTuple):
     slopes: int = 0  # address of their ALiBi slopes; 0 if all have `slope`
     mask: int = 0  # address of a boolean array that hides pairs, for the first query and key; 0 for none
     mask_row: int = 0  # its stride between queries in bytes; keys are adjacent
+    band_start: int = 0  # what is shown whatever that array says; see `MaskArray`
+    band_keys: int = 0
+    n_sinks: int = 0
 
 
 class Changes(NamedTuple):
@@ -50,8 +54,8 @@ class Changes(NamedTuple):
     ----------
     first : tuple
         Fields of the `Change` of the first head, as a plain tuple, whose type Numba finds out faster.
-    of_heads : int64, `(heads, 4)`
-        `bias`, `state`, `offset` and `mask` of the `Change` of the heads of all entries. Empty if they are the same.
+    of_heads : int64, `(heads, 5)`
+        `bias`, `state`, `offset`, `mask` and `band_start` of the heads of all entries. Empty if they are the same.
     slopes : array, `(heads,)`
         `Change.slope` of these heads. Empty without ALiBi.
     tokens : int64, `(T,)`
@@ -74,7 +78,7 @@ def no_changes(dtype: np.dtype[np.floating]) -> Changes:
     """Return the `Changes` that leave scores of this dtype as they are."""
     real = dtype.type
     change = Change(False, real(1), real(0), real(0))
-    return Changes(tuple(change), np.empty((0, 4), np.int64), np.empty(0, real), np.empty(0, np.int64))
+    return Changes(tuple(change), np.empty((0, 5), np.int64), np.empty(0, real), np.empty(0, np.int64))
 
 
 def is_compiled(region: Region | None) -> bool:
@@ -102,7 +106,7 @@ def is_compiled(region: Region | None) -> bool:
 
 
 def changes_of(
-    region: Region, random: RandomPairs | None, array: Booleans | None, heads: Integers | None, factor: np.floating
+    region: Region, random: RandomPairs | None, array: MaskArray | None, heads: Integers | None, factor: np.floating
 ) -> Changes:
     """Return the changes of scores in the form that compiled loops take.
 
@@ -112,7 +116,7 @@ def changes_of(
         Region with scores, which `is_compiled` accepts for each head.
     random : RandomPairs or None
         Random mask that the loops apply as the last change.
-    array : bool, `(..., T, S)`, or None
+    array : MaskArray or None
         Mask that the loops read; see `without_array`.
     heads : int64, `(n, axes)`, or None
         Indices of all heads of the call into `(*B, H)`; None if scores and masks are those of one head.
@@ -127,12 +131,18 @@ def changes_of(
     first = first._replace(state=int(states[0]), first_hash=hashes.start, end_hash=hashes.stop)
     if array is not None:
         is_made = random is not None or scores.softcap is not None or scores.bias is not None
-        first = first._replace(is_made=is_made, mask=array.__array_interface__["data"][0], mask_row=array.strides[-2])
+        first = first._replace(
+            is_made=is_made, mask=array.booleans.__array_interface__["data"][0], mask_row=array.booleans.strides[-2],
+            band_start=int(array.band_starts.flat[0]), band_keys=array.band_keys, n_sinks=array.n_sinks,
+        )  # fmt: skip
     if heads is None:
         return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)
-    of_heads, slopes = np.empty((len(heads), 4), np.int64), np.empty(0, factor.dtype)
+    of_heads, slopes = np.zeros((len(heads), 5), np.int64), np.empty(0, factor.dtype)
     of_heads[:, 0], of_heads[:, 1], of_heads[:, 2] = first.bias, states, first.offset
-    of_heads[:, 3] = 0 if array is None else first.mask + offsets_of(array, array.ndim - 2, heads)
+    if array is not None:
+        booleans, starts = array.booleans, array.band_starts
+        of_heads[:, 3] = first.mask + offsets_of(booleans, booleans.ndim - 2, heads)
+        of_heads[:, 4] = starts.flat[offsets_of(starts, starts.ndim, heads) // starts.itemsize]
     if isinstance(scores.bias, ALiBi):
         slopes = np.array(scores.bias.slopes, factor.dtype)[heads[:, -1]]
         if not isinstance(scores.bias.offset, int):

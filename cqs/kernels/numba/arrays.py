@@ -1,0 +1,118 @@
+"""A boolean array in a mask that the compiled loops read from where it is, and when that is faster than tables."""
+
+from dataclasses import replace
+from functools import reduce
+from math import prod
+from typing import NamedTuple
+
+import numpy as np
+
+from cqs.kernels.numba.masks import parts_of
+from cqs.kernels.region import Region
+from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Or, Sinks, SlidingWindow
+from cqs.masks.algebra import intersection
+from cqs.masks.bands import FARTHEST
+from cqs.schedule.block_sizes import PANEL
+from cqs.scores import Scores
+from cqs.types import Booleans, Integers
+
+__all__ = ["MaskArray", "without_array"]
+
+_SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
+_FEW_ROWS = 16  # as when several tokens are decoded at a time
+_TABLE_READINGS = 2  # making tables takes as long as this many heads take to read the array
+_ROW_PAIRS = 30_000  # and for each row, as long as reading this many pairs
+_SAMPLES, _STEP = 34, 21  # Fibonacci numbers, whose lattice spreads samples evenly
+
+
+class MaskArray(NamedTuple):
+    """The union of an array, a band and sinks. The band shows query i `band_keys` keys from `i + band_start` on."""
+
+    booleans: Booleans  # `(..., T, S)`
+    band_starts: Integers = np.zeros((), np.int64)  # contiguous; broadcasts to `(*B, H)`
+    band_keys: int = 0
+    n_sinks: int = 0
+
+    @property
+    def is_of_keys(self) -> bool:
+        """Whether all queries have the same row of the array."""
+        return self.booleans.strides[-2] == 0
+
+    @property
+    def is_union(self) -> bool:
+        """Whether there is a band or a sink."""
+        return self.band_keys > 0 or self.n_sinks > 0
+
+
+def without_array(region: Region, n_heads: int) -> tuple[Region, MaskArray | None]:
+    """Return a region without an array of its mask that the loops should read, and that array, or None.
+
+    The loops find its rows and columns as they find those of a bias. So the region then has `scores`. `n_heads` are
+    the query heads of all batch entries of the call.
+    """
+    parts = [] if region.mask.has_edges else parts_of(region.mask)
+    found = [(*split, n) for n, part in enumerate(parts) if (split := _split(part))]
+    # `without_hidden_keys` can take plain arrays of keys, so they come last
+    for array, rules, n in sorted(found, key=lambda x: x[0].is_of_keys and not x[0].is_union):
+        if _is_readable(array.booleans, region) and _is_worth_reading(array, region, n_heads):
+            rest = intersection([*parts[:n], *parts_of(rules), *parts[n + 1 :]])
+            return replace(region, mask=rest, scores=region.scores or Scores()), array
+    return region, None
+
+
+def _split(mask: Mask) -> tuple[MaskArray, Mask] | None:
+    """Write a mask as the intersection of a `MaskArray` and rules, if possible.
+
+    `array & causal | window` is `(array | window) & (causal | window)`.
+    """
+    if not isinstance(mask, Or):
+        return (MaskArray(mask.array), NoMask()) if type(mask) is Dense else None
+    sinks = [part for part in mask.parts() if type(part) is Sinks]
+    bands = [part for part in mask.parts() if type(part) is SlidingWindow or type(part) is Causal]
+    others = [part for part in mask.parts() if type(part) not in (Sinks, SlidingWindow, Causal)]
+    if len(others) != 1 or len(bands) > 1 or others[0].hides_nothing:
+        return None
+    dense, *rules = sorted(parts_of(others[0]), key=lambda part: part.has_edges)
+    if type(dense) is not Dense or not all(rule.has_edges for rule in rules):
+        return None
+    array = MaskArray(dense.array, n_sinks=max((part.n for part in sinks), default=0))
+    for band in bands:
+        left, right = (band.left, band.right) if isinstance(band, SlidingWindow) else (2 * FARTHEST, 0)
+        starts = np.reshape(np.array(band.offset, np.int64) - left, band.lead)
+        array = array._replace(band_starts=np.asarray(starts), band_keys=left + 1 + right)
+    return array, reduce(Or, [*sinks, *bands], intersection(rules)) if rules else NoMask()
+
+
+def _is_readable(array: Booleans, region: Region) -> bool:
+    """Return whether keys are adjacent in an array, and it has all tokens. The loops read by address."""
+    T, S = array.shape[-2:]
+    has_tokens = all(run.stop <= T for run in region.queries) and region.key_hull.stop <= S
+    return array.strides[-1] == 1 and array.size > 0 and has_tokens
+
+
+def _is_worth_reading(array: MaskArray, region: Region, n_heads: int) -> bool:
+    """Return whether reading an array is faster than tables.
+
+    Each head reads all of its pairs. Tables take longer to make, but serve all heads that share the array, and cost
+    nothing more where tiles are full or empty.
+    """
+    mask, is_short = Dense(array.booleans), region.n_rows * region.n_columns <= _SHORT_PAIRS
+    if array.is_of_keys:
+        # `without_hidden_keys` needs a call for each array, but clears NaN also where a bias keeps keys in their places
+        has_bias = region.scores is not None and region.scores.bias is not None
+        return array.is_union or (not mask.is_shared and (region.n_rows <= _FEW_ROWS or not has_bias))
+    if not region.is_masked:
+        return False
+    n_sharing = n_heads // prod(mask.lead)
+    return is_short or (n_sharing - _TABLE_READINGS) * region.n_columns < _ROW_PAIRS or _is_irregular(mask, region)
+
+
+def _is_irregular(mask: Dense, region: Region) -> bool:
+    """Return whether more than a quarter of some tiles of the first head are partly visible."""
+    of_head, n_partial = mask.at((0,) * len(mask.lead)), 0
+    for n in range(_SAMPLES):
+        row, column = region.n_rows * n // _SAMPLES, region.n_columns * (n * _STEP % _SAMPLES) // _SAMPLES
+        rows, columns = (range(x - x % PANEL, x - x % PANEL + PANEL) for x in (row, column))  # aligned like blocks
+        *_, queries, keys = next(region.rectangles(rows, [columns]))
+        n_partial += of_head.classify(queries, keys) is Coverage.PARTIAL
+    return n_partial > _SAMPLES // 4
