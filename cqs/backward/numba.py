@@ -27,7 +27,7 @@ from cqs.kernels.numba.heights import least_rows, most_rows
 from cqs.kernels.numba.kernel import MOST_WORK, can_scale, natural_factors
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import REALS, Changes, is_compiled
-from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import (
@@ -175,13 +175,15 @@ class Call:
     def work_of_a_key_head(self) -> int:
         """Multiplications for all queries that share a key head; at least 1."""
         shape = self.shape
-        return max(shape.shared * shape.n_queries * self._work_of_a_key // BACKWARD_LANES * shape.n_keys, 1)
+        return max(shape.shared * shape.n_queries * self._work_of_a_pair * shape.n_keys, 1)
 
     @lazy_property
     def tables(self) -> BlockTables:
         """Tables of the keys that each block sees."""
         sizes = [chunk.k.shape[-2] for chunk in self.chunks]
-        most_keys = max(MOST_WORK // self._work_of_a_key, 1)
+        most_keys = min(
+            max(MOST_WORK // (self.variation.most_lanes(BACKWARD_LANES) * self._work_of_a_pair), 1), MOST_KEYS
+        )
         region, n_pairs = self.variation.tabled, self.shape.n_queries * self.shape.n_keys
         return BlockTables(region, sizes, most_keys, backward_table_bytes(region.mask, n_pairs, self.block_bytes))
 
@@ -192,9 +194,9 @@ class Call:
         return SharedTables(self.tables, most_bytes if self.heads[..., 0].size > 1 else 0)
 
     @property
-    def _work_of_a_key(self) -> int:
-        """Multiplications per key, for all lanes of a block."""
-        return BACKWARD_LANES * (3 * self.shape.width + 2 * self.shape.value_width + _WEIGHING)
+    def _work_of_a_pair(self) -> int:
+        """Multiplications for a query and a key."""
+        return 3 * self.shape.width + 2 * self.shape.value_width + _WEIGHING
 
     @lazy_property
     def arrays(self) -> tuple[Integers, Integers, Integers]:

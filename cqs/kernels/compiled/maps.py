@@ -122,13 +122,14 @@ def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, fact
     """Add the weights of a block and the keys of run `p` to their bins. The block's runs end before number `end`."""
     key, n_panels = np.int64(0), n_panels_of(block)
     while key < runs[p, 2]:
-        keys, key = next_tile(chunks, batch, head, runs, p, key, TILE_KEYS, block, room, 0, flags, change)
-        next_p, next_key = (p, key) if key < runs[p, 2] else (p + 1, 0)
+        keys, after = next_tile(chunks, batch, head, runs, p, key, TILE_KEYS, block, room, 0, flags, change)
+        next_p, next_key = (p, after) if after < runs[p, 2] else (p + 1, 0)
         ahead = keys.k, 0
         for i in range(n_panels if keys.n > 0 else 0):
-            if i == n_panels - 1 and next_p < end and keys.listed == 0:
+            if i == n_panels - 1 and next_p < end and after - key <= 2 * keys.n:  # else most would not be read
                 ahead = span_of(tile_at(chunks, batch, head, runs, next_p, next_key, TILE_KEYS)[0])
             _add_tile(panel_of(block, i), keys, ahead, change, room, factor, columns)
+        key = after
 
 
 @compiled(

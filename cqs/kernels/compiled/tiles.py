@@ -325,7 +325,7 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
     round_small_to_zero()
     k_ahead, v_ahead, n_panels = (keys.k, 0), (keys.v, 0), n_panels_of(block)
     for i in range(n_panels if keys.n > 0 else 0):
-        if i == n_panels - 1 and next_p < end and keys.listed == 0:
+        if i == n_panels - 1 and next_p < end and after - key <= 2 * keys.n:  # else most would not be read
             next_k, next_v = tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
             k_ahead, v_ahead = span_of(next_k), span_of(next_v)
         _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)

@@ -15,7 +15,7 @@ from cqs.kernels.blocks import row_blocks, shape_of_call
 from cqs.kernels.numba.heads import Index, Variation
 from cqs.kernels.numba.heights import least_rows, most_rows
 from cqs.kernels.numba.rounds import Alone, Round, round_of_masks, rounds_of
-from cqs.kernels.numba.seen import BlockTables
+from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
@@ -26,7 +26,6 @@ from cqs.types import Integers
 __all__ = ["CallCut", "cut_of", "last_cut_of", "worth_remembering"]
 
 _WEIGHING = 50  # cost of turning a product into a weight, in multiplications
-_MOST_KEYS = 1 << 22  # keys of a piece, which are counted in float32
 _TABLES_A_THREAD = 8  # approximate number of tables per thread, for masks that are evaluated pair by pair
 _MANY_HEADS = 3  # sets of heads that are computed together, from which it pays to share their tables
 _BLOCKS_OF_A_WINDOW = 4  # of rows, if an array or a function hides more within the window
@@ -104,7 +103,7 @@ class CallCut:
     @lazy_property
     def tables(self) -> BlockTables:
         """Tables of the keys that the blocks see."""
-        most_keys = min(max(self.most_scores // self.block.lanes, 1), _MOST_KEYS)
+        most_keys = min(max(self.most_scores // self.variation.most_lanes(self.block.lanes), 1), MOST_KEYS)
         return BlockTables(self.variation.tabled, self.sizes, most_keys, self.block.table_bytes)
 
     def rounds(self, n_threads: int) -> Iterator[Round | Alone]:

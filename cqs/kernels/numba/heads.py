@@ -25,7 +25,7 @@ from cqs.kernels.region import Region
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
-from cqs.schedule.block_sizes import SPAN_BYTES
+from cqs.schedule.block_sizes import LONGEST_VECTOR, SPAN_BYTES
 from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans
@@ -39,7 +39,7 @@ _MOST_KEYS = 2048  # of such a mask; flags take long for each key
 _KEYS_OF_ONE_ROW = 8192  # the same for a single row, as in decoding; measured on Zen 3
 _MOST_OF_BLOCKS = MOST_PAIRS // 2  # pairs of a block-sparse mask, whose own call would skip most pairs
 _ROWS_OF_A_BAND = 128  # keys are only gathered outside of the bands of all rows of a block
-_FEW_SHOWN = 0.3  # share of the keys; AMX, which gathers none, takes 0.3 to 0.5 of the time of vectors
+_FEW_SHOWN = 0.3  # share of the keys; AMX, which gathers none, takes at most half the time of vectors
 
 
 class _Parts(NamedTuple):
@@ -123,6 +123,10 @@ class Variation:
         if array is not None and array.is_of_keys and array.band_keys:
             return min(n_rows, _ROWS_OF_A_BAND)
         return 1 if self._has_single_rows else n_rows
+
+    def most_lanes(self, n_lanes: int) -> int:
+        """Return for how many lanes a key of a block takes time at most: `n_lanes`, unless `most_rows` is lower."""
+        return min(max(self.most_rows(n_lanes) * self.n_alike, LONGEST_VECTOR), n_lanes)
 
     @lazy_property
     def _has_single_rows(self) -> bool:

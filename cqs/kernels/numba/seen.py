@@ -21,8 +21,9 @@ from cqs.masks.mask import MOST_PAIRS
 from cqs.schedule.block_sizes import SPAN_BYTES, TILE_KEYS, pairs_at_once
 from cqs.types import Booleans, Integers
 
-__all__ = ["BlockTables"]
+__all__ = ["MOST_KEYS", "BlockTables"]
 
+MOST_KEYS = 1 << 22  # of a piece, which are counted in float32
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
 _LEAST_TRIMMED = 16  # columns that are worth a piece of their own to save their flags
 _MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none

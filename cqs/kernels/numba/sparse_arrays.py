@@ -17,6 +17,7 @@ from cqs.types import Booleans
 __all__ = ["are_rows_better_alone", "share_shown"]
 
 _PAIRS_A_SAMPLE, _MOST_SAMPLES, _MOST_RUNS = 1 << 20, 8, 4
+_GOLDEN = 0.618034  # equal steps would find the same head of each batch entry
 # Times of a single row, in pairs of a full block: between those of the forward and the backward pass on Zen 3
 _ROW_COST, _BOOLEAN_COST, _KEY_COST, _PAIR_COST = 500, 0.03, 15, 1.5
 
@@ -52,7 +53,7 @@ def _samples(region: Region, array: MaskArray) -> Iterator[tuple[list[Booleans],
     lead = np.broadcast_shapes(rules.lead, booleans.shape[:-2], (1,))
     n_samples = min(-(-prod(lead) * region.n_rows * region.n_columns // _PAIRS_A_SAMPLE), _MOST_SAMPLES)
     for n in range(n_samples):
-        head = tuple(map(int, np.unravel_index(prod(lead) * n // n_samples, lead)))
+        head = tuple(map(int, np.unravel_index(int(n * _GOLDEN % 1 * prod(lead)), lead)))
         first = max(region.n_rows - PANEL, 0) * (2 * n + 1) // (2 * n_samples)
         rows = max((part for _, part in region.query_runs(range(first, first + PANEL))), key=len)
         token = int(region.tokens_of(np.array([rows.start]))[0])
