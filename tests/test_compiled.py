@@ -119,11 +119,11 @@ def test_a_soft_cap_bends_scores_to_two_units_in_the_last_place() -> None:
     change = Change(True, np.float32(1), np.float32(1), np.float32(0), 0, 0, 0, 0, 0)
     found = x.copy()
     for tile in found:
-        scores.change_scores(change, tile.ctypes.data, 96, 0, tokens.ctypes.data, 1, 0, PANEL, room.ctypes.data)
+        scores.change_scores(change, tile.ctypes.data, 96, (0, 0), tokens.ctypes.data, 1, 0, PANEL, room.ctypes.data)
     expected = np.tanh(x.astype(np.float64))
     assert (np.abs(found - expected) / np.spacing(np.abs(expected).astype(np.float32))).max() <= 2
     tile = np.full((96, PANEL), np.nan, np.float32)
-    scores.change_scores(change, tile.ctypes.data, 96, 0, tokens.ctypes.data, 1, 0, PANEL, room.ctypes.data)
+    scores.change_scores(change, tile.ctypes.data, 96, (0, 0), tokens.ctypes.data, 1, 0, PANEL, room.ctypes.data)
     assert np.isnan(tile).all()
 
 
@@ -132,7 +132,9 @@ def test_a_bias_changes_only_the_rows_of_its_keys(n_keys: int) -> None:  # with 
     tile, bias = np.random.default_rng(0).standard_normal((2, PANEL, PANEL), np.float32)
     room, tokens, expected = np.empty(scores.CHANGE_ITEMS, np.float32), np.arange(PANEL) * 3 % PANEL, tile.copy()
     change = Change(True, *np.float32([0.3, 0, 0]), 0, bias.ctypes.data, *bias.strides, FLOAT32)
-    scores.change_scores(change, tile.ctypes.data, n_keys, 2, tokens.ctypes.data, PANEL, 0, PANEL, room.ctypes.data)
+    scores.change_scores(
+        change, tile.ctypes.data, n_keys, (2, 0), tokens.ctypes.data, PANEL, 0, PANEL, room.ctypes.data
+    )
     expected[:n_keys] = expected[:n_keys] * change.factor + bias[tokens, 2 : 2 + n_keys].T
     np.testing.assert_array_equal(tile, expected)
 

@@ -44,7 +44,7 @@ def test_a_rule_beside_blocks_is_dropped_only_if_it_hides_nothing(n_keys: int, i
 
 @pytest.mark.parametrize("mask", [longformer(256, 9984), bigbird(256, 9984)], ids=["longformer", "bigbird"])
 def test_global_tokens_are_exact_in_several_tables(mask: Mask, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cqs.kernels.numba.cut._MOST_KEYS", 6000)
+    monkeypatch.setattr("cqs.kernels.numba.cut.MOST_KEYS", 6000)
     rng = np.random.default_rng(0)
     dout, *qkv = (rng.standard_normal((3, n, 8), dtype=np.float32) for n in (256, 256, 9984, 9984))
     out, lse = cqs.attention(*qkv, mask=mask, return_lse=True)
