@@ -29,12 +29,14 @@ from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import REALS, Changes, is_compiled
 from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import KINDS, Tables, heads_together, places, places_of_keys
+from cqs.masks.runs import merged
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
     LONGEST_VECTOR,
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
+    PANEL,
     backward_table_bytes,
     second_pass_careful_bytes,
     shared_table_bytes,
@@ -77,7 +79,8 @@ def differentiate_compiled(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             bias_sums=bias_sums,
         )  # fmt: skip
-    variation = Variation(region, (), rows.q.shape[:-2], max(rows.q.shape[-3] // chunks[0].k.shape[-3], n_alike))
+    shared = rows.q.shape[-3] // chunks[0].k.shape[-3]
+    variation = Variation(region, (), rows.q.shape[:-2], max(shared, n_alike), shared > 1 and bias_sums is None)
     return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
 
 
@@ -151,18 +154,19 @@ class Call:
     @lazy_property
     def heads(self) -> Integers:
         """Heads that are computed together, with their queries side by side, `(key heads of all entries, n, 4)`."""
-        may_share = not self.variation.region.has_head_scores and self.bias_sums is None
-        most = min(BACKWARD_LANES // max(map(len, self.blocks)), self.variation.n_alike) if may_share else 1
+        most = min(BACKWARD_LANES // max(map(len, self.blocks)), self.variation.n_alike)
         if self.variation.masks:  # all rows of these heads are a single part; see `cqs.backward.short_heads`
             most = min(most, MOST_SUMMED // self.shape.n_queries)
-        return heads_together(self.shape, most)
+        return heads_together(self.shape, most if self.variation.may_join else 1)
 
     def _units(self, n_threads: int) -> list[list[Part]]:
         """Return units of work for so many threads: lists of parts that are computed one after the other."""
         heads, n = self.heads, self.sharing.shares
         height = MOST_SUMMED // int(heads[..., 3].max())
         # shares take blocks alternately, so that parts which run at the same time are about equally heavy
-        rows = [blocks for share in range(n) for blocks in grouped_rows(self.blocks[share::n], height)]
+        step = PANEL if self.variation.has_single_rows else 1  # neighbours stay together, in case array code gets them
+        shares = ([rows for i, rows in enumerate(self.blocks) if i // step % n == share] for share in range(n))
+        rows = [blocks for share in shares for blocks in grouped_rows(share, height)]
         rows.sort(key=lambda blocks: blocks[0].start)
         if not self.shape.is_shared:
             return whole_heads(heads, rows, len(heads))
@@ -299,7 +303,7 @@ class Call:
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
-            self.variation.n_alike,
+            self.variation.lanes_a_row,
         )  # fmt: skip
         if table.ends:
             advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))
@@ -330,14 +334,15 @@ class Call:
         chunks, target = (
             [KeyChunk(*(x[(*batch, kv_head, ...)] for x in c)) for c in some] for some in (self.chunks, self.gradients)
         )
+        blocks = merged(list(part.blocks)) if self.variation.has_single_rows else part.blocks
         for head in range(first, first + n_heads):
             with plain_arithmetic():
                 dq = differentiate(
                     rows_of_head(self.rows, (*batch, head)), chunks, target, scale=self.scale,
-                    region=self.variation.at(entry, head), dtype=self.dq.dtype, blocks=part.blocks,
+                    region=self.variation.at(entry, head), dtype=self.dq.dtype, blocks=blocks,
                     block_bytes=second_pass_careful_bytes(self.block_bytes), space=work, bias_sums=bias_sums,
                 )  # fmt: skip
-            for rows in part.blocks:
+            for rows in blocks:
                 block = slice(rows.start, rows.stop)
                 self.dq[(*batch, head, block)] = dq[block]
             del dq  # not to be held beside that of the next head

@@ -54,7 +54,8 @@ def differentiate_together(
     """
     if not entries or not is_supported(rows, scale, region.at(entries[0])):
         return None
-    variation = Variation(region, entries, rows.q.shape[:-2], rows.q.shape[-3] // chunks[0].k.shape[-3])
+    may_join = bias_sums is None and not region.has_head_scores
+    variation = Variation(region, entries, rows.q.shape[:-2], rows.q.shape[-3] // chunks[0].k.shape[-3], may_join)
     call = Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums)
     if (heads := _ShortHeads(call)).are_short:
         return heads.computed(threads)

@@ -25,7 +25,7 @@ from cqs.types import Booleans, Integers
 
 __all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor"]
 
-_FEW_ROWS = 64  # of an array whose heads are compared; with more, it takes long and gains little
+_FEW_ROWS = 64  # of an array whose heads are compared; that is a pass over all of it if they are equal
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,7 +46,7 @@ class Dense(EvaluatedMask):
     """
 
     array: npt.NDArray[np.bool_]
-    _head_step: int = field(default=1, kw_only=True, repr=False)
+    _head_step: int = field(default=1, init=False, repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._renew()
@@ -100,7 +100,9 @@ class Dense(EvaluatedMask):
                 return padding.bind(batch, n_heads, n_queries, n_keys)
         own = unexpanded(self.array)
         head_step = repeats_along(own, -3) if own.shape[-2] <= _FEW_ROWS or own.shape[-3:-2] == (1,) else 1
-        return Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)), _head_step=head_step)
+        bound = Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)))
+        object.__setattr__(bound, "_head_step", head_step)
+        return bound
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Evaluate the rectangle for every head, block by block, until two pairs differ. Its size is not limited."""

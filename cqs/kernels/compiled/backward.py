@@ -11,7 +11,7 @@ import numpy as np
 from numba import boolean, int32, int64, types, void
 
 from cqs.kernels.numba.scores import Change
-from cqs.schedule.block_sizes import LONGEST_VECTOR, PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import LONGEST_VECTOR, MOST_NUMBA_KEYS, PANEL, TILE_KEYS
 
 from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
@@ -47,6 +47,8 @@ __all__ = ["differentiate", "padded", "room_sizes"]
 
 _ZERO, _ONE, _INFINITE = as_real(0), as_real(1), as_real(np.inf)
 _LOWER = as_real(2.0**-LIFT)
+
+assert MOST_NUMBA_KEYS >= 2 * TILE_KEYS, "the buffers of keys hold a gathered tile and its sums"
 
 
 def room_sizes(n_lanes, n_keys, width, value_width):
@@ -223,10 +225,10 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
 
 
 @inlined
-def _block(room, n_rows, n_heads, n_alike, depth, value_depth, tokens, n_queries):
+def _block(room, n_rows, n_heads, lanes_a_row, depth, value_depth, tokens, n_queries):
     """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
     n_lanes, levels = n_heads * n_rows, address_of(room[8])
-    part = part_of_block(n_rows, n_alike, n_queries, depth)
+    part = part_of_block(n_rows, lanes_a_row, n_queries, depth)
     dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if part == 0 else 0
     return Block(
         n_rows, n_lanes, padded(-(-n_lanes // -(-n_lanes // PANEL))), depth, value_depth, address_of(room[0]),
@@ -250,7 +252,7 @@ _ROOM = types.UniTuple(REAL[::1], 11)
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
     hidden, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
-    head_sums, n_alike,
+    head_sums, lanes_a_row,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
 
@@ -295,7 +297,7 @@ def differentiate(
     head_sums : REAL
         Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
         to the item's part of the gradient if the item is fit.
-    n_alike : int
+    lanes_a_row : int
         See `part_of_block`. No item has more heads.
     """
     (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
@@ -316,7 +318,7 @@ def differentiate(
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             of_rows = address_of(tokens) + first_row * tokens.itemsize
-            block = _block(room, n_rows, items[item, 3], n_alike, depth, value_depth, of_rows, dq.shape[1])
+            block = _block(room, n_rows, items[item, 3], lanes_a_row, depth, value_depth, of_rows, dq.shape[1])
             n_panels = -(-block.n_lanes // PANEL)
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:

@@ -30,13 +30,13 @@ _INTEGER = ir.IntType(64)
 
 
 @register_jitable
-def part_of_block(n_rows, n_alike, n_queries, depth):
+def part_of_block(n_rows, lanes_a_row, n_queries, depth):
     """Return `part_of_score` for a block of rows, or 0 if `score_few` computes its scores.
 
     Huge scores must have the same bits in all passes, which join different numbers of heads. So what counts is
-    `n_alike`, the most heads that any pass joins; see `cqs.kernels.Region.n_alike`.
+    `lanes_a_row`, which is at least the most heads that any pass joins; see `cqs.kernels.numba.heads.Variation`.
     """
-    return 0 if n_alike * n_rows <= _FEW and depth % LANES == 0 else part_of_score(n_queries, depth)
+    return 0 if lanes_a_row * n_rows <= _FEW and depth % LANES == 0 else part_of_score(n_queries, depth)
 
 
 @register_jitable

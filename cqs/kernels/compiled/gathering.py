@@ -1,7 +1,7 @@
 """Tiles of scattered keys. Where all rows of a block have the same booleans, only the keys that they show are copied.
 
 That is so for an array of keys, and for any array if the block has one row. The time then depends on the number of
-visible keys, and hidden ones are never read. A *list* has the numbers of a tile's keys in their run, as int64.
+visible keys. A *list* has the numbers of a tile's keys in their run, as int64.
 """
 
 import numpy as np

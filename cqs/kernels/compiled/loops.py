@@ -33,11 +33,12 @@ from .sharing import next_item
 from .tiles import FOLD_KEYS, add_keys, fill, fold
 from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store
 
-__all__ = ["attend", "has_amx", "padded", "room_size"]
+__all__ = ["TINY", "attend", "has_amx", "padded", "room_size"]
 
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
 _LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
-_TO_ONE = as_real(2.0 ** (-LIMITS.minexp - LIMITS.nmant - 7))  # scales the bound between small and large results to 1
+TINY = 2.0 ** (LIMITS.minexp + LIMITS.nmant + 7)  # the bound between small and large results
+_TO_ONE = as_real(1 / TINY)
 _NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
 _NAN = as_real(np.nan)
 _ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffers
@@ -243,13 +244,13 @@ def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
 @inlined
 def _attend_item(
     queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
-    lse, rest, begins, ends, n_alike, pieces,
+    lse, rest, begins, ends, lanes_a_row, pieces,
 ):  # fmt: skip
     """Compute attention for the query heads of an item. Return whether the result is valid, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
     first_row, end_row, p, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
-    part = part_of_block(end_row - first_row, n_alike, out.shape[1], queries[0, 5])
+    part = part_of_block(end_row - first_row, lanes_a_row, out.shape[1], queries[0, 5])
     block = _block(n_lanes, end_row - first_row, queries[0, 5], part, out.shape[2], tokens, pieces, room)
     n_panels = n_panels_of(block)
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
@@ -292,7 +293,7 @@ def _attend_item(
 def attend(
     queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts,
     change, of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn,
-    most_scores, is_left, n_alike, pieces,
+    most_scores, is_left, lanes_a_row, pieces,
 ):  # fmt: skip
     """Compute attention item by item. An item is one block of rows for heads that share a key head.
 
@@ -339,7 +340,7 @@ def attend(
         Number of scores after which no other item is taken.
     is_left : bool, `(i,)`
         Set to True for items taken here with an invalid result: not finite, or all so small that digits may be lost.
-    n_alike : int
+    lanes_a_row : int
         See `part_of_block`. No item has more heads.
     pieces : int
         Number of pieces that each number is split into for AMX, which is used where it is faster; 0 if AMX is not
@@ -362,7 +363,8 @@ def attend(
         is_fit, n_keys = _attend_item(
             queries, shifts_at, chunks, query_factor, factor, scale, items[item],
             (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
-            room, most_keys, out, lse, rest, begins, ends, n_alike, item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
+            room, most_keys, out, lse, rest, begins, ends, lanes_a_row,
+            item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys
         if not is_fit and item_pieces > 0 and begins and ends:

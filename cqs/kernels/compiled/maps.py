@@ -142,7 +142,8 @@ def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, fact
 )  # fmt: skip
 def sum_weights(
     queries, chunks, lse, rest, row_bins, column_bins, sums, query_factor, factor, hidden_keys, starts, change,
-    of_heads, slopes, tokens, n_alike, most_scores, blocks, runs, bounds, hidden, items, units, turn, taken, buffers,
+    of_heads, slopes, tokens, lanes_a_row, most_scores, blocks, runs, bounds, hidden, items, units, turn, taken,
+    buffers,
 ):  # fmt: skip
     """Add weights to the sums of their bins, item by item. Return the number of rows computed, over all heads.
 
@@ -178,7 +179,7 @@ def sum_weights(
         batch, kv_head, head, n_heads, m = items[taken[0]]
         first_row, end_row, first_run, end_run = blocks[m]
         first_head, of_rows = batch * (len(lse) // len(queries)) + head, address_of(tokens) + first_row * WIDE
-        part = part_of_block(end_row - first_row, n_alike, lse.shape[1], queries[0, 5])
+        part = part_of_block(end_row - first_row, lanes_a_row, lse.shape[1], queries[0, 5])
         block = _block(n_heads, end_row - first_row, queries[0, 5], part, of_rows, room)
         for n in range(n_panels_of(block) if first_run < end_run else 0):
             panel = panel_of(block, n)

@@ -66,12 +66,15 @@ class Variation:
         Shape `(*B, H)` of the query heads of the call.
     shared : int
         Number of query heads that share a key head.
+    may_join : bool
+        Whether this pass can compute these side by side, if they have one mask and few rows.
     """
 
     region: Region
     entries: tuple[Index, ...]
     heads: tuple[int, ...]
     shared: int
+    may_join: bool = True
 
     @lazy_property
     def _parts(self) -> _Parts:
@@ -122,19 +125,24 @@ class Variation:
         array = self._parts.array
         if array is not None and array.is_of_keys and array.band_keys:
             return min(n_rows, _ROWS_OF_A_BAND)
-        return 1 if self._has_single_rows else n_rows
+        return 1 if self.has_single_rows else n_rows
 
     def most_lanes(self, n_lanes: int) -> int:
         """Return for how many lanes a key of a block takes time at most: `n_lanes`, unless `most_rows` is lower."""
         return min(max(self.most_rows(n_lanes) * self.n_alike, LONGEST_VECTOR), n_lanes)
 
     @lazy_property
-    def _has_single_rows(self) -> bool:
-        array, scores = self._parts.array, self.region.scores
-        n_heads = 1 if scores is not None and scores.bias is not None else self.n_alike  # that all passes join
-        return (
-            array is not None and self.tabled.mask.most_spans > 0 and are_rows_better_alone(self.tabled, array, n_heads)
-        )
+    def has_single_rows(self) -> bool:
+        """Whether each row is a block, which gathers its keys of a sparse array. The passes may differ in this."""
+        array, region = self._parts.array, self.tabled
+        if array is None or not region.mask.most_spans:
+            return False
+        return are_rows_better_alone(region, array, prod(self.heads), self.n_alike if self.may_join else 1)
+
+    @property
+    def lanes_a_row(self) -> int:
+        """Lanes that a row counts as for `part_of_block`. Single rows are rounded as they would be together."""
+        return self.n_alike * (self.region.n_rows if self.has_single_rows else 1)
 
     @property
     def is_sparse(self) -> bool:
@@ -144,7 +152,7 @@ class Variation:
             return bool(np.count_nonzero(hidden) > (1 - _FEW_SHOWN) * len(hidden))
         if array.is_of_keys or self.region.n_rows == 1:
             return share_shown(self.tabled, array) < _FEW_SHOWN
-        return self._has_single_rows
+        return self.has_single_rows
 
     def at(self, entry: int, head: int) -> Region:
         """Return the region of one head, given the numbers of its batch entry and of itself in the call."""

@@ -9,7 +9,7 @@ AMX, which is as exact and takes at most half of the time.
 import threading
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from math import copysign, e, frexp, log2, prod
 from typing import Self
@@ -55,6 +55,7 @@ _MOST_EXPONENT = 20  # the factor for queries is at least 2^-20, since smaller o
 _MOST_FACTOR = 2.0**40  # limit of the factor for scores; beyond it, products that lack digits might matter
 _NO_STARTS, _NO_SHIFTS = np.empty(0, np.int64), np.empty((0, 2), np.int64)
 _FEW_PAIRS = 1 << 16  # of a block that the NumPy kernel spends more time on in Python than in NumPy
+_MENDED_ROWS = 256  # single rows that the NumPy kernel computes together; alone, each would take as long
 _PIECES = {"float32": 3, "float16": 2, "bfloat16": 1}  # 16-bit pieces that AMX needs for a number
 
 
@@ -186,6 +187,7 @@ class _Call:
     cut: CallCut
     result: Partial
     is_in_place: bool
+    left: set[tuple[int, ...]] = field(default_factory=set)  # for `_mend`
 
     @classmethod
     def of(
@@ -251,6 +253,8 @@ class _Call:
                 most = min(cut.shape.worth(threads + most_borrowed()), len(cut.heads) * len(cut.blocks))
                 rounds = Rounds(cut.rounds(most))
                 pool.share(range(most), lambda _, work: self.run(rounds, work), min(threads, most), most)
+                if self.left:
+                    pool.share(sorted(self.left), self._mend, min(threads, most))
         return self.result
 
     @property
@@ -308,16 +312,35 @@ class _Call:
         while round_.turn[0] < n:
             self._loop(round_, is_left, work)
             advance(rounds.newly_taken() * self.result.lse.size / (len(self.cut.heads) * len(self.cut.blocks)))
-        if np.count_nonzero(is_left):  # faster than `any`
-            work.clear()
-            with self._one_at_a_time if self.is_in_place else nullcontext():  # so that the queries are copied once
-                _ = self._gathered
-            for entry, kv_head, head, n_heads, block in sorted(round_.items[is_left].tolist()):
-                rows = range(*table.blocks[block, :2].tolist())
-                is_small = len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS
-                with self._one_at_a_time if is_small else nullcontext(), single_threaded_blas():
-                    self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
-            work.clear()
+        if not np.count_nonzero(is_left):  # faster than `any`
+            return
+        items = round_.items[is_left]
+        if self.cut.variation.has_single_rows:  # other threads may have their neighbours
+            items[:, 4] = table.blocks[items[:, 4], 0] // _MENDED_ROWS * _MENDED_ROWS
+            self.left.update(map(tuple, np.unique(items, axis=0).tolist()))
+        else:
+            self._attend_again([(x[:4], range(*table.blocks[x[4], :2].tolist())) for x in sorted(items.tolist())], work)
+
+    def _mend(self, item: tuple[int, ...], work: Workspace) -> None:
+        """Compute single rows again if they are unusable as a block. The item has their heads and their first row."""
+        entry, _, head, n_heads, first = item
+        rows, out = range(first, min(first + _MENDED_ROWS, self.cut.shape.n_queries)), self.result.out
+        out = out.reshape(-1, *out.shape[-3:])[entry, head : head + n_heads, first : rows.stop]
+        loops = compiled("loops", self.dtype)
+        assert loops is not None
+        if not loops.TINY < max(out.max(initial=0), -out.min(initial=0)) < np.inf:
+            self._attend_again([(item[:4], rows)], work)
+
+    def _attend_again(self, blocks: Sequence[tuple[Sequence[int], range]], work: Workspace) -> None:
+        """Compute blocks carefully, given their heads and rows. The buffers of the loops are freed meanwhile."""
+        work.clear()
+        with self._one_at_a_time if self.is_in_place else nullcontext():  # so that the queries are copied once
+            _ = self._gathered
+        for (entry, kv_head, head, n_heads), rows in blocks:
+            is_small = len(rows) * self.cut.shape.n_keys <= _FEW_PAIRS
+            with self._one_at_a_time if is_small else nullcontext(), single_threaded_blas():
+                self._attend_carefully(entry, kv_head, head, n_heads, rows, work)
+        work.clear()
 
     def _loop(self, round_: Round, is_left: Booleans, work: Workspace) -> None:
         """Run the compiled `attend` of `cqs.kernels.compiled.loops` for about a tenth of a second."""
@@ -332,7 +355,7 @@ class _Call:
             table.hidden, self.cut.variation.hidden_keys, self.starts, *self.changes,
             work.buffer("numba", (size,), out.dtype), block.lanes, block.keys, out.reshape(-1, T, E),
             lse.reshape(-1, T), rest.reshape(-1, T), table.begins, table.ends, round_.turn, self.cut.most_scores,
-            is_left, self.cut.variation.n_alike, self.cut.pieces,
+            is_left, self.cut.variation.lanes_a_row, self.cut.pieces,
         )  # fmt: skip
 
     def _attend_carefully(

@@ -1,6 +1,7 @@
 """How to compute an array that shows few pairs, given that the loops gather keys which all rows of a block share."""
 
 from collections.abc import Iterator
+from itertools import islice
 from math import prod
 
 import numpy as np
@@ -16,33 +17,39 @@ from cqs.types import Booleans
 
 __all__ = ["are_rows_better_alone", "share_shown"]
 
-_PAIRS_A_SAMPLE, _MOST_SAMPLES, _MOST_RUNS = 1 << 20, 8, 4
-_GOLDEN = 0.618034  # equal steps would find the same head of each batch entry
+_PAIRS_A_SAMPLE, _SAMPLES, _MOST_RUNS = 1 << 22, 8, 4
+_FEW_PAIRS = 1 << 17  # of a call; samples would take as long
+_HEAD_STEP, _ROW_STEP = 0.618034, 0.414214  # of all; steps of an eighth would find the same head of each batch entry
 # Times of a single row, in pairs of a full block: between those of the forward and the backward pass on Zen 3
-_ROW_COST, _BOOLEAN_COST, _KEY_COST, _PAIR_COST = 500, 0.03, 15, 1.5
+_ROW_COST, _BOOLEAN_COST, _KEY_COST, _PAIR_COST = 500, 0.03, 20, 1.5
 
 
-def are_rows_better_alone(region: Region, array: MaskArray, n_heads: int) -> bool:
-    """Whether single rows of `n_heads` heads take less time than panels, which compute each tile that any row sees.
+def are_rows_better_alone(region: Region, array: MaskArray, n_heads: int, n_joined: int) -> bool:
+    """Whether single rows of `n_joined` heads take less time than panels, which compute each tile that any row sees.
 
-    `region` has the rest of the mask.
+    `region` has the rest of the mask, and `n_heads` are all heads of the call. A wrong yes may cost eight times the
+    time, so it takes all samples. For a no, a small call takes few.
     """
-    if array.is_of_keys or region.n_rows <= 1 or region.n_columns <= FEW_KEYS_OF_A_ROW:
+    n_pairs = n_heads * region.n_rows * region.n_columns
+    if array.is_of_keys or region.n_rows <= 1 or n_pairs < _FEW_PAIRS or region.n_columns <= FEW_KEYS_OF_A_ROW:
         return False
-    of_key, saved = _KEY_COST + _PAIR_COST * n_heads, 0.0
-    for parts, weight in _samples(region, array):
+    of_key, saved = _KEY_COST + _PAIR_COST * n_joined, 0.0
+    for n, (parts, weight) in enumerate(_samples(region, array), 1):
         n_rows, n_keys = len(parts[0]), weight * sum(part.shape[1] for part in parts)
         n_by_rules = min(array.band_keys + array.n_sinks, n_keys)
         n_seen = weight * sum(map(np.count_nonzero, parts)) + n_rows * n_by_rules
         n_computed = min(weight * sum(map(_keys_in_tiles, parts)) + n_by_rules, n_keys)
-        saved += max(n_rows * n_heads, LONGEST_VECTOR // 2) * n_computed
+        saved += max(n_rows * n_joined, LONGEST_VECTOR // 2) * n_computed
         saved -= n_rows * (_ROW_COST + _BOOLEAN_COST * n_keys) + of_key * n_seen
+        if saved <= 0 and n * _PAIRS_A_SAMPLE >= n_pairs:
+            break
     return bool(saved > 0)
 
 
 def share_shown(region: Region, array: MaskArray) -> float:
     """Estimate which share of the pairs under the mask of `region` an array shows, with its band and sinks."""
-    rows = [part[0] for parts, _ in _samples(region, array) for part in parts]
+    n_samples = -(-prod(array.booleans.shape[:-2]) * region.n_rows * region.n_columns // _FEW_PAIRS)
+    rows = [part[0] for parts, _ in islice(_samples(region, array), n_samples) for part in parts]
     by_rules = (array.band_keys + array.n_sinks) / max(region.n_columns, 1)
     return float(sum(map(np.count_nonzero, rows)) / max(sum(map(len, rows)), 1) + by_rules)
 
@@ -51,10 +58,9 @@ def _samples(region: Region, array: MaskArray) -> Iterator[tuple[list[Booleans],
     """Yield views of an array for panels of various heads: some runs of keys in reach, and how many each stands for."""
     rules, booleans, all_keys = outline_of(region.mask), array.booleans, merged(list(region.keys))
     lead = np.broadcast_shapes(rules.lead, booleans.shape[:-2], (1,))
-    n_samples = min(-(-prod(lead) * region.n_rows * region.n_columns // _PAIRS_A_SAMPLE), _MOST_SAMPLES)
-    for n in range(n_samples):
-        head = tuple(map(int, np.unravel_index(int(n * _GOLDEN % 1 * prod(lead)), lead)))
-        first = max(region.n_rows - PANEL, 0) * (2 * n + 1) // (2 * n_samples)
+    for n in range(_SAMPLES):
+        head = tuple(map(int, np.unravel_index(int(n * _HEAD_STEP % 1 * prod(lead)), lead)))
+        first = int((0.5 + n * _ROW_STEP) % 1 * max(region.n_rows - PANEL, 0))
         rows = max((part for _, part in region.query_runs(range(first, first + PANEL))), key=len)
         token = int(region.tokens_of(np.array([rows.start]))[0])
         runs = in_both(all_keys, rules.at(head).reach(range(token, token + len(rows)), region.key_hull))

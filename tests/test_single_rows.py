@@ -1,0 +1,73 @@
+"""Under a sparse array, each row may be a block. That must not change its scores, nor slow array code down."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+from test_gathered_keys import chosen, cut
+
+import cqs
+from cqs.engines import LocalEngine
+from cqs.kernels.numba import kernel
+from cqs.masks import Dense
+from cqs.testing import assert_exact
+
+N = 1100
+SEEN = chosen(0.005, N, N) | np.eye(N, dtype=bool)
+
+
+def inputs() -> np.ndarray:
+    return np.random.default_rng(0).standard_normal((3, 1, N, 32), np.float32)
+
+
+def counted(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[None]:
+    calls, function = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args: calls.append(None) or function(*args))
+    return calls
+
+
+@pytest.mark.parametrize("T", [3, 100])
+@pytest.mark.parametrize("are_alone", [False, True])
+def test_huge_scores_are_rounded_alike_if_only_one_pass_takes_single_rows(T: int, are_alone: bool, monkeypatch) -> None:
+    monkeypatch.setattr(kernel, "_pieces", lambda dtype: 0)  # AMX rounds in its own way
+    q, k, v = inputs()
+    q, mask = q[:, :T] * 1e9, SEEN[:T]
+    monkeypatch.setattr("cqs.kernels.numba.heads.are_rows_better_alone", lambda *_: are_alone)
+    out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True)
+    monkeypatch.setattr("cqs.kernels.numba.heads.are_rows_better_alone", lambda *_: not are_alone)
+    assert cqs.attention_backward(np.ones_like(q), q, k, v, out, lse, mask=mask).dv[..., 0].sum() == T
+    np.testing.assert_allclose(cqs.attention_map(q, k, lse, mask=mask).sum(axis=-1), 1, rtol=1e-6)
+
+
+@pytest.mark.parametrize(("size", "n_blocks"), [(1, 0), (1e-35, 5)])
+def test_rows_of_zeros_are_only_computed_again_if_their_neighbours_are_tiny(
+    size: float, n_blocks: int, monkeypatch
+) -> None:
+    (q, k, v), calls = inputs(), counted(monkeypatch, kernel._Call, "_attend_carefully")
+    v *= size * (np.arange(N)[:, None] % 20 == 0)
+    assert_exact(cqs.attention(q, k, v, mask=SEEN, workers=1), q, k, v, mask=SEEN)
+    assert len(calls) == n_blocks
+
+
+@pytest.mark.parametrize("poison", [np.nan, -np.inf])
+def test_array_code_gets_whole_blocks_whichever_threads_had_their_rows(poison: float, monkeypatch) -> None:
+    q, k, v = inputs()
+    v[:, ::20, 0] = poison
+
+    def results(**options: Any) -> list[np.ndarray]:
+        out, lse = cqs.attention(q, k, v, mask=SEEN, workers=1, return_lse=True, **options)
+        return [out, lse, *cqs.attention_backward(q, q, k, v, out, lse, mask=SEEN, workers=1, **options)]
+
+    expected, calls = results(kernel="blockwise"), counted(monkeypatch, cqs.kernels.Region, "hidden")
+    found = results(engine=LocalEngine(1))
+    assert 0 < len(calls) < N // 4
+    np.testing.assert_equal(results(engine=LocalEngine(3)), found)
+    for one, other in zip(found, expected, strict=True):
+        np.testing.assert_allclose(one, other, atol=1e-4)
+
+
+@pytest.mark.parametrize("dense", [np.s_[:0], np.s_[1:], np.s_[:, :150], np.s_[:, -150:]])
+def test_dense_heads_or_rows_keep_all_rows_together(dense: Any) -> None:
+    seen = chosen(0.005, 2, 400, N)
+    seen[dense] = True
+    assert cut(Dense(seen), 400, N, 2).variation.has_single_rows == (seen[dense].size == 0)
