@@ -196,3 +196,12 @@ def test_all_passes_round_a_short_block_alike_whichever_heads_they_join(
     out, lse = cqs.attention(q, k, k, return_lse=True, **options)
     assert cqs.attention_backward(np.ones_like(q), q, k, k, out, lse, **options).dv[..., 0].sum() == lse.size
     np.testing.assert_allclose(cqs.attention_map(q, k, lse, **options).sum(axis=-1), 1, rtol=1e-6)
+
+
+def test_a_last_row_is_rounded_alike_whether_or_not_blocks_cut_it_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Heads with masks of their own are cut at the blocks if each has a call, and maybe not if they share one."""
+    monkeypatch.setattr("cqs.kernels.numba.kernel._pieces", lambda dtype: 0)  # AMX rounds in its own way
+    q, k, v = inputs(8, 8, 65, 128, 64, 8)
+    cut_off = cqs.attention(q * 1e9, k, v, mask=Blocks(np.array([[False, True], [True, False]]), 64), return_lse=True)
+    together = cqs.attention(q * 1e9, k, v, mask=KeyLengths(64), return_lse=True)
+    np.testing.assert_equal(cut_off[1][:, -1], together[1][:, -1])

@@ -185,9 +185,8 @@ class Call:
     def tables(self) -> BlockTables:
         """Tables of the keys that each block sees."""
         sizes = [chunk.k.shape[-2] for chunk in self.chunks]
-        most_keys = min(
-            max(MOST_WORK // (self.variation.most_lanes(BACKWARD_LANES) * self._work_of_a_pair), 1), MOST_KEYS
-        )
+        work_of_a_key = self.variation.most_lanes(BACKWARD_LANES) * self._work_of_a_pair
+        most_keys = min(max(MOST_WORK // work_of_a_key, 1), MOST_KEYS)
         region, n_pairs = self.variation.tabled, self.shape.n_queries * self.shape.n_keys
         return BlockTables(region, sizes, most_keys, backward_table_bytes(region.mask, n_pairs, self.block_bytes))
 

@@ -49,14 +49,15 @@ def attend_per_head(
     options = {"threads": threads, "block_bytes": block_bytes}
     if _is_by_numpy(attend, region) and q.size > 0 and numpy_threads.can_stack(region, block_bytes):
         return numpy_threads.attend_stacks(q, chunks, scale=scale, region=region, heads=heads, **options)
+    is_compiled = False  # only those loops take the heads of a mask together if their scores differ
     if attend is numba.attend and q.size > 0:
         entries = tuple(head_in_problem(heads, b) for b in np.ndindex(*batch))
         together = numba.attend_entries(q, chunks, scale=scale, region=region, entries=entries, **options)
         if together is not None:
             return together
+        is_compiled = numba.is_computed(q, chunks, scale, region.at(entries[0]))
     G, E = chunks[0].v.shape[-3], chunks[0].v.shape[-1]
     result = Partial.empty(xp, (*batch, H, T, E), dtype_of(xp, DTYPES[dtype_name(q)].accumulator), q.device)
-    is_compiled = attend is numba.attend and q.size > 0 and numba.is_computed(q, chunks, scale, region.at(entries[0]))
     step = region.n_alike(H // G) if is_compiled or not region.has_head_scores else 1
     separate_heads = range(0, H, step) if prod(region.lead[-1:]) > 1 else (None,)
     for b in np.ndindex(*batch):

@@ -13,6 +13,7 @@ __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_TABLES",
     "COLUMNS_IN_ALL",
+    "FEW_LANES",
     "LEAST_MASKED_ROWS",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
@@ -52,6 +53,7 @@ LEAST_STEP = 64  # rows; smaller blocks of a block-sparse mask are computed toge
 _LEAST_ITEMS = 32  # as `LEAST_UNITS`, for the compiled kernel, which is as fast with small blocks
 _ROWS_IN_ALL, COLUMNS_IN_ALL = 1024, 4096  # rows that are allowed, and most rows or columns, over all heads of a unit
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
+FEW_LANES = 6  # queries whose scores are dot products; with more, a tile is faster
 MOST_NUMBA_KEYS = 5 * TILE_KEYS  # keys that are reused by successive panels, with AMX and in the backward pass
 BACKWARD_LANES = 256  # queries that the compiled backward pass computes together
 BACKWARD_TABLES = 8  # tables that a thread of the compiled backward pass holds, and temporary arrays of their size

@@ -13,7 +13,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
-from cqs.schedule.block_sizes import TILE_KEYS
+from cqs.schedule.block_sizes import FEW_LANES, TILE_KEYS
 
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
@@ -25,7 +25,6 @@ __all__ = ["SCORE_ROW", "is_of_few", "part_of_block", "score_few"]
 
 SCORE_ROW = TILE_KEYS * ITEM  # bytes between the scores of two queries
 _TOGETHER = tuple(n for n in (4, 2, 1) if n <= LANES)  # queries for which a key is loaded and converted once
-_FEW = 6  # queries; with more, a tile is faster
 _INTEGER = ir.IntType(64)
 
 
@@ -36,7 +35,7 @@ def part_of_block(n_rows, lanes_a_row, n_queries, depth):
     Huge scores must have the same bits in all passes, which join different numbers of heads. So what counts is
     `lanes_a_row`, which is at least the most heads that any pass joins; see `cqs.kernels.numba.heads.Variation`.
     """
-    return 0 if lanes_a_row * n_rows <= _FEW and depth % LANES == 0 else part_of_score(n_queries, depth)
+    return 0 if lanes_a_row * n_rows <= FEW_LANES and depth % LANES == 0 else part_of_score(n_queries, depth)
 
 
 @register_jitable

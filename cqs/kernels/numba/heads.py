@@ -25,7 +25,7 @@ from cqs.kernels.region import Region
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
-from cqs.schedule.block_sizes import LONGEST_VECTOR, SPAN_BYTES
+from cqs.schedule.block_sizes import FEW_LANES, LONGEST_VECTOR, SPAN_BYTES
 from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans
@@ -139,10 +139,15 @@ class Variation:
             return False
         return are_rows_better_alone(region, array, prod(self.heads), self.n_alike if self.may_join else 1)
 
-    @property
+    @lazy_property
     def lanes_a_row(self) -> int:
-        """Lanes that a row counts as for `part_of_block`. Single rows are rounded as they would be together."""
-        return self.n_alike * (self.region.n_rows if self.has_single_rows else 1)
+        """Lanes that a row counts as for `part_of_block`.
+
+        Rows that another pass may leave together count as all: single ones, and the rest after a mask's tall blocks.
+        """
+        n_rows = self.region.n_rows
+        may_differ = self.has_single_rows or min(self.region.mask.query_step, n_rows) > FEW_LANES
+        return self.n_alike * (n_rows if may_differ else 1)
 
     @property
     def is_sparse(self) -> bool:
