@@ -2,6 +2,7 @@
 
 import pickle
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -134,3 +135,12 @@ def test_heads_read_their_keys_together_only_if_all_booleans_are_equal() -> None
     seen[2:, -1, -1] ^= True
     assert repeats_along(seen, -3) == 2
     assert len(cut(bound, 2, 100_000, 4).heads) == 4
+
+
+@dataclass(frozen=True, eq=False)
+class Named(Dense):
+    name: str = ""
+
+
+def test_a_subclass_of_dense_with_fields_of_its_own_can_be_pickled() -> None:
+    assert pickle.loads(pickle.dumps(Named(chosen(0.5, 2, 3, 3), "kept"))).name == "kept"

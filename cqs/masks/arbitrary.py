@@ -46,7 +46,7 @@ class Dense(EvaluatedMask):
     """
 
     array: npt.NDArray[np.bool_]
-    _head_step: int = field(default=1, init=False, repr=False)
+    _head_step: int = field(init=False, repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._renew()
@@ -61,6 +61,7 @@ class Dense(EvaluatedMask):
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
         object.__setattr__(self, "array", booleans_of("mask", self.array, "(..., queries, keys)", remedy))
+        object.__setattr__(self, "_head_step", 1)
 
     @property
     def arrays(self) -> tuple[Booleans, ...]:
