@@ -1,9 +1,11 @@
 """Under a sparse array, each row may be a block. That must not change its scores, nor slow array code down."""
 
+import tracemalloc
 from typing import Any
 
 import numpy as np
 import pytest
+from budgets import tracing
 from test_gathered_keys import chosen, cut
 
 import cqs
@@ -71,3 +73,15 @@ def test_dense_heads_or_rows_keep_all_rows_together(dense: Any) -> None:
     seen = chosen(0.005, 2, 400, N)
     seen[dense] = True
     assert cut(Dense(seen), 400, N, 2).variation.has_single_rows == (seen[dense].size == 0)
+
+
+def test_plans_count_a_block_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.kernels.numba.heads.are_rows_better_alone", lambda *_: True)
+    q, k = np.ones((1, 200_000, 4), np.float32), np.ones((1, 520, 4), np.float32)
+    mask = np.lib.stride_tricks.sliding_window_view(chosen(0.01, 200_519), 520)
+    options: dict[str, Any] = {"mask": mask, "workers": 1, "engine": LocalEngine(1)}
+    cqs.attention(k, k, k)  # loads the compiled code
+    plan = cqs.plan(q, k, k, **options)
+    with tracing():
+        cqs.attention(q, k, k, **options)
+        assert tracemalloc.get_traced_memory()[1] <= plan.projected_bytes

@@ -78,8 +78,8 @@ class CallShape:
         Number of queries of a block of the mask; see `Mask.query_step`.
     n_edges : int
         See `Mask.n_edges`.
-    may_scatter : bool
-        Whether the compiled kernel may take single rows: see `may_scatter`; also under a boolean array.
+    may_split_rows : bool
+        Whether the compiled kernel may take single rows: if the mask `may_scatter`, or has an array of pairs.
     masks_differ : bool
         Whether batch entries or heads have masks of their own.
     """
@@ -99,7 +99,7 @@ class CallShape:
     is_evaluated: bool = False
     query_step: int = 0
     n_edges: int = 0
-    may_scatter: bool = False
+    may_split_rows: bool = False
     masks_differ: bool = False
 
     @classmethod
@@ -122,7 +122,7 @@ class CallShape:
             is_evaluated=not p.mask.has_edges,
             query_step=p.mask.query_step,
             n_edges=p.mask.n_edges,
-            may_scatter=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
+            may_split_rows=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
             masks_differ=not p.mask.is_shared,
         )
 
@@ -134,7 +134,7 @@ class CallShape:
     @property
     def n_small_blocks(self) -> int:
         """Most blocks of rows that the mask adds in the compiled kernel."""
-        step = 1 if self.may_scatter else self.query_step
+        step = 1 if self.may_split_rows else self.query_step
         return -(-self.n_queries // step) if step else 0
 
     @property
