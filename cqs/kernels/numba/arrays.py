@@ -18,7 +18,7 @@ from cqs.types import Booleans, Integers
 
 __all__ = ["MaskArray", "without_array"]
 
-_SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables or hidden keys save
+_SHORT_PAIRS = 1 << 18  # of a head; for fewer, Python takes longer than what tables save
 _FEW_ROWS = 16  # as when several tokens are decoded at a time
 _TABLE_READINGS = 2  # making tables takes as long as this many heads take to read the array
 _ROW_PAIRS = 30_000  # and for each row, as long as reading this many pairs
