@@ -16,9 +16,20 @@ from .hiding import Flags, hide, seen_by_lanes, seen_part, tokens_of
 from .mask_array import WORD_ITEMS, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
-from .prefetching import span_of
 from .products import score_tile
-from .reading import ROW, address_of, copy_queries, nth, pack_queries, padded, pitch, read, transpose_all, write
+from .reading import (
+    ROW,
+    address_of,
+    copy_queries,
+    nth,
+    pack_queries,
+    padded,
+    pitch,
+    read,
+    span_of,
+    transpose_all,
+    write,
+)
 from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head, change_scores

@@ -8,19 +8,11 @@ it is asked in order and at an even pace: bursts between products, or columns of
 from llvmlite import ir
 from numba import int64, void
 from numba.core import cgutils
-from numba.extending import intrinsic, register_jitable
+from numba.extending import intrinsic
 
 from cqs.schedule.block_sizes import LINE_BYTES
 
-from .reading import is_contiguous
-
-__all__ = ["generate_prefetch", "prefetch", "span_of"]
-
-
-@register_jitable
-def span_of(rows):
-    """Return the address of some `Rows`, and how many bytes to prefetch: all if they are contiguous, else none."""
-    return rows.address, rows.n * rows.row_bytes if is_contiguous(rows) else 0
+__all__ = ["generate_prefetch", "prefetch"]
 
 
 def generate_prefetch(builder, address, n_bytes):

@@ -11,7 +11,8 @@ from cqs.schedule.block_sizes import LINE_BYTES, PANEL
 
 from .decorators import compiled, linked, of_vectors
 from .number import ITEM, OWN_KIND, REAL, as_real
-from .vectors import LANES, VECTOR_BYTES, load, load_bfloat16, load_float16, pointer, spread, store, transpose
+from .prefetching import prefetch
+from .vectors import LANES, VECTOR_BYTES, load, load_any, pointer, spread, store, transpose
 
 __all__ = [
     "COPIED",
@@ -22,6 +23,7 @@ __all__ = [
     "TOKEN_BYTES",
     "Rows",
     "address_of",
+    "copy_any",
     "copy_listed",
     "copy_queries",
     "copy_row",
@@ -35,6 +37,7 @@ __all__ = [
     "place",
     "read",
     "readable",
+    "span_of",
     "transpose_all",
     "write",
 ]
@@ -126,25 +129,23 @@ def _number(address, kind):
 
 @of_vectors
 def _load_halves(address, kind):
-    return load_float16(address) if kind == FLOAT16 else load_bfloat16(address)
+    return load_any(address, _HALF, FLOAT16) if kind == FLOAT16 else load_any(address, _HALF, BFLOAT16)
 
 
 @linked(void(int64, int64, int64, int64, REAL, int64, int64))
 def copy_row(row, item_bytes, kind, width, factor, target, target_width):
     """Copy a row, times a factor, and fill the target with zeros up to `target_width`."""
-    is_half = kind in (FLOAT16, BFLOAT16) and item_bytes == _HALF
     for d in range(width // LANES * LANES, target_width - LANES + 1, LANES):
         store(spread(_ZERO), target + d * ITEM)
     for d in range(max(width, target_width // LANES * LANES), target_width):
         write(_ZERO, target + d * ITEM)
-    if width < LANES or not (is_half or (kind == OWN_KIND and item_bytes == ITEM)):
+    if width < LANES:
         for d in range(width):
             write(_number(row + d * item_bytes, kind) * factor, target + d * ITEM)
         return
     for first in range(0, width, LANES):
         d = min(first, width - LANES)  # the last vector may overlap the one before
-        numbers = _load_halves(row + d * _HALF, kind) if is_half else load(row + d * ITEM)
-        store(numbers * spread(factor), target + d * ITEM)
+        store(load_any(row + d * item_bytes, item_bytes, kind) * spread(factor), target + d * ITEM)
 
 
 @linked(void(*[int64] * 6))
@@ -183,7 +184,7 @@ def transpose_all(source, source_row, n_rows, n_columns, target, target_row):
 
 
 class Rows(NamedTuple):
-    """Some keys or values of a head, as the caller has stored them."""
+    """Some keys, values or rows of a bias, of one head, as the caller has stored them."""
 
     address: int
     row_bytes: int
@@ -213,6 +214,31 @@ def is_contiguous(rows):
     return 0 < rows.item_bytes <= ITEM and rows.row_bytes == rows.width * rows.item_bytes
 
 
+@register_jitable
+def span_of(rows):
+    """Return the address of some `Rows`, and how many bytes to prefetch: all if they are contiguous, else none."""
+    return rows.address, rows.n * rows.row_bytes if is_contiguous(rows) else 0
+
+
+@linked(void(ROWS_TYPE, int64, int64, int64))
+def copy_any(rows, target, target_row, target_width):
+    """Do what `copy_row` does, for `Rows` of any strides. A transposed array is read along its columns."""
+    address, row_bytes, item_bytes, kind, width, n_rows = rows
+    is_transposed = 0 < row_bytes < abs(item_bytes) and min(width, n_rows) >= LANES
+    n_copied = 0 if is_transposed else width
+    for i in range(0 if is_transposed and width == target_width else n_rows):
+        copy_row(address + i * row_bytes, item_bytes, kind, n_copied, _ONE, target + i * target_row, target_width)
+    for first_column in range(n_copied, width, LANES):
+        for first_row in range(0, n_rows, LANES):
+            d, i = min(first_column, width - LANES), min(first_row, n_rows - LANES)  # the last squares may overlap
+            corner, square = address + i * row_bytes + d * item_bytes, target + i * target_row + d * ITEM
+            for n in range(LANES):
+                column = corner + n * item_bytes
+                prefetch(column + n_rows * row_bytes)  # for the next call
+                store(load_any(column, row_bytes, kind), square + n * target_row)
+            transpose(square, target_row, square, target_row)
+
+
 @linked(types.UniTuple(int64, 3)(ROWS_TYPE, int64, int64, int64))
 def readable(rows, room, room_width, access):
     """Return the address, row stride in bytes and dtype from which to read some `Rows`.
@@ -233,8 +259,7 @@ def readable(rows, room, room_width, access):
     elif is_half and width % LANES == 0:
         _widen_rows(address, row_bytes, kind, n_rows, width, room, room_row)
     else:
-        for i in range(n_rows):
-            copy_row(address + i * row_bytes, item_bytes, kind, width, _ONE, room + i * room_row, room_width)
+        copy_any(rows, room, room_row, room_width)
     return room, room_row, OWN_KIND
 
 

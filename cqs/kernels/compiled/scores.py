@@ -11,7 +11,7 @@ from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .prefetching import prefetch
-from .reading import ROW, TOKEN_BYTES, address_of, copy_listed, copy_row, nth, padded, read, write
+from .reading import ROW, TOKEN_BYTES, Rows, address_of, copy_any, copy_listed, copy_row, nth, padded, read, write
 from .vectors import LANES, VECTOR_BYTES, add_transposed, larger, load, rounded_product, spread, store
 
 __all__ = ["CHANGE_ITEMS", "CHANGE_TYPE", "PLAIN_CHANGE_TYPE", "change_of_head", "change_row", "change_scores"]
@@ -106,20 +106,36 @@ def _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, places):
         head, row = (head, row + 1) if row + 1 < n_rows else (head + 1, 0)
 
 
+@linked(int64(CHANGE_TYPE, *[int64] * 4))
+def _copy_transposed(change, n_keys, n_lanes, places, rows):
+    """Do what `_make_readable` does if a bias is transposed, with consecutive rows together. Return how many."""
+    n_copied, first = n_lanes if 0 < change.bias_row < abs(change.bias_item) else 0, 0
+    while first < n_copied:
+        row, end = read(places + first * _ADDRESS_BYTES, _WHOLE), first
+        while end < n_lanes and read(places + end * _ADDRESS_BYTES, _WHOLE) == row + (end - first) * change.bias_row:
+            write(rows + end * _KEYS_BYTES, places + end * _ADDRESS_BYTES)
+            end += 1
+        together = Rows(row, change.bias_row, change.bias_item, change.bias_kind, n_keys, end - first)
+        copy_any(together, rows + first * _KEYS_BYTES, _KEYS_BYTES, padded(n_keys))
+        first = end
+    return n_copied
+
+
 @linked(void(CHANGE_TYPE, *[int64] * 5))
 def _make_readable(change, listed, n_keys, n_lanes, places, rows):
     """Copy the rows of a bias unless they are whole vectors of this type, and replace their addresses.
 
     Lanes that fill the last vector get zeros.
     """
-    is_readable = change.bias_kind == OWN_KIND and change.bias_item == ITEM and n_keys % LANES == 0 and listed == 0
-    for j in range(n_lanes if is_readable else 0, padded(n_lanes)):
+    is_readable = change.bias_kind == OWN_KIND and change.bias_item == ITEM and n_keys % LANES == 0
+    n_done = 0 if listed != 0 else n_lanes if is_readable else _copy_transposed(change, n_keys, n_lanes, places, rows)
+    for j in range(n_done, padded(n_lanes)):
         place, copy, n = places + j * _ADDRESS_BYTES, rows + j * _KEYS_BYTES, n_keys if j < n_lanes else 0
         row = read(place, _WHOLE)
         if listed != 0 and j < n_lanes:
             copy_listed(row, change.bias_item, change.bias_kind, listed, n, copy)
         else:
-            for offset in range(0, n * min(change.bias_item, ITEM), LINE_BYTES):  # of the next tile
+            for offset in range(0, n * change.bias_item, max(change.bias_item, LINE_BYTES)):  # of the next tile
                 prefetch(row + n * change.bias_item + offset)
             copy_row(row, change.bias_item, change.bias_kind, n, _ONE, copy, padded(n_keys))
         write(copy, place)

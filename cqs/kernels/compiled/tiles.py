@@ -27,7 +27,6 @@ from .hiding import (
 from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
-from .prefetching import span_of
 from .products import multiply_ahead, score_tile
 from .reading import (
     COPIED,
@@ -40,6 +39,7 @@ from .reading import (
     padded,
     read,
     readable,
+    span_of,
     transpose_all,
     write,
 )

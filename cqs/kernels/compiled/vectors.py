@@ -10,10 +10,11 @@ import platform
 
 from llvmlite import ir
 from numba import boolean, int64, types
+from numba.core import cgutils
 from numba.core.registry import cpu_target
 from numba.extending import intrinsic, models, overload, register_model
 
-from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32
+from cqs.kernels.numba.tables import BFLOAT16, FLOAT16, FLOAT32, FLOAT64
 
 from .number import IS_DOUBLE, ITEM, OWN_KIND, REAL
 
@@ -35,8 +36,7 @@ __all__ = [
     "larger",
     "largest_of",
     "load",
-    "load_bfloat16",
-    "load_float16",
+    "load_any",
     "load_vector",
     "pointer",
     "rounded_product",
@@ -63,6 +63,7 @@ FLOAT = ir.DoubleType() if IS_DOUBLE else ir.FloatType()
 VECTOR = ir.VectorType(FLOAT, LANES)
 INTEGERS = ir.VectorType(ir.IntType(8 * ITEM), LANES)  # the bits of numbers
 _SINGLES, _INTEGERS_32 = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(ir.IntType(32), LANES)
+_BYTES = {FLOAT16: 2, BFLOAT16: 2, FLOAT32: 4, FLOAT64: 8}
 
 
 class _VectorType(types.Type):
@@ -228,32 +229,61 @@ def load_vector(builder, address, kind):
     """Load a vector of numbers of dtype `kind` from an address, and convert it."""
     if kind == OWN_KIND:
         return builder.load(pointer(builder, address, VECTOR), align=1)
-    singles = _load_singles(builder, address, kind)
+    return _converted(builder, builder.load(pointer(builder, address, _bits_of(kind)), align=1), kind)
+
+
+def _load_strided(builder, address, stride, kind):
+    """Do what `load_vector` does, for numbers that are `stride` bytes apart."""
+    bits = ir.Constant(_bits_of(kind), ir.Undefined)
+    for n in range(LANES):
+        number = builder.load(pointer(builder, address, bits.type.element), align=1)
+        bits, address = builder.insert_element(bits, number, ir.IntType(32)(n)), builder.add(address, stride)
+    return _converted(builder, bits, kind)
+
+
+def _bits_of(kind):
+    return ir.VectorType(ir.IntType(8 * _BYTES[kind]), LANES)
+
+
+def _converted(builder, bits, kind):
+    """Return a vector, given the bits of its numbers in dtype `kind`."""
+    if kind == FLOAT64:
+        doubles = builder.bitcast(bits, ir.VectorType(ir.DoubleType(), LANES))
+        return doubles if IS_DOUBLE else builder.fptrunc(doubles, VECTOR)
+    if kind == FLOAT32:
+        singles = builder.bitcast(bits, _SINGLES)
+    elif kind == BFLOAT16:
+        singles = builder.bitcast(builder.shl(builder.zext(bits, _INTEGERS_32), _integers(16)), _SINGLES)
+    elif HAS_FLOAT16:
+        singles = builder.fpext(builder.bitcast(bits, ir.VectorType(ir.HalfType(), LANES)), _SINGLES)
+    else:
+        singles = _from_float16(builder, builder.zext(bits, _INTEGERS_32))
     return builder.fpext(singles, VECTOR) if IS_DOUBLE else singles
 
 
-def _load_singles(builder, address, kind):
-    """Load a vector of numbers of at most 32 bits as float32."""
-    if kind == FLOAT32:
-        return builder.load(pointer(builder, address, _SINGLES), align=1)
-    if kind == FLOAT16 and HAS_FLOAT16:
-        halves = ir.VectorType(ir.HalfType(), LANES)
-        return builder.fpext(builder.load(pointer(builder, address, halves), align=1), _SINGLES)
-    halves = ir.VectorType(ir.IntType(16), LANES)
-    bits = builder.zext(builder.load(pointer(builder, address, halves), align=1), _INTEGERS_32)
-    if kind == FLOAT16:
-        return _from_float16(builder, bits)
-    return builder.bitcast(builder.shl(bits, _integers(16)), _SINGLES)  # bfloat16
+@intrinsic
+def load(typing, address):
+    """Return the vector at an address, which may be unaligned."""
+    return VECTOR_TYPE(int64), lambda _, builder, __, args: load_vector(builder, args[0], OWN_KIND)
 
 
-def _loads(kind):
-    """Return an intrinsic that loads a vector of a given dtype from any address; see `load_vector`."""
+@intrinsic
+def load_any(typing, address, stride, kind):
+    """Return a vector of numbers of any dtype that are `stride` bytes apart. Constant arguments save branches."""
 
-    @intrinsic
-    def load_numbers(typing, address):
-        return VECTOR_TYPE(int64), lambda _, builder, __, args: load_vector(builder, args[0], kind)
+    def generate(_, builder, __, args):
+        (address, stride, kind), vector = args, cgutils.alloca_once(builder, VECTOR)
+        for code, n_bytes in _BYTES.items():
+            is_kind = builder.icmp_signed("==", kind, kind.type(code))
+            is_adjacent = builder.icmp_signed("==", stride, stride.type(n_bytes))
+            with builder.if_then(is_kind), builder.if_else(is_adjacent) as (adjacent, strided):
+                with adjacent:
+                    builder.store(load_vector(builder, address, code), vector)
+                with strided:
+                    builder.store(_load_strided(builder, address, stride, code), vector)
+        return builder.load(vector)
 
-    return load_numbers
+    return VECTOR_TYPE(int64, int64, int64), generate
 
 
 def _from_float16(builder, bits):
@@ -272,9 +302,6 @@ def _from_float16(builder, bits):
 
 def _integers(number):
     return ir.Constant(_INTEGERS_32, [number] * LANES)
-
-
-load, load_float16, load_bfloat16 = _loads(OWN_KIND), _loads(FLOAT16), _loads(BFLOAT16)
 
 
 def _arithmetic(instruction):
