@@ -21,7 +21,9 @@ from .dots import part_of_block
 from .functions import LIFT
 from .gathering import NOT_LISTED, gathered, list_keys, scatter
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
-from .mask_array import WORD_ITEMS, array_hides_all
+from .lengths import longest_query, reach_of
+from .low_bias import may_leave_out, without_underflow
+from .mask_array import WORD_ITEMS
 from .number import ITEM, REAL, as_real
 from .reading import (
     COPIED,
@@ -40,7 +42,7 @@ from .reading import (
     write,
 )
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
-from .tiles import FOLD_KEYS, fill, fold
+from .tiles import FOLD_KEYS, fill, fold, is_skipped
 from .vectors import VECTOR_BYTES, load, spread, store
 
 __all__ = ["differentiate", "padded", "room_sizes"]
@@ -195,7 +197,7 @@ def _next_keys(chunks, batch, head, piece, key, most_keys, block, room, flags, c
         k = gathered(k_rows, listed, keys, padded(block.depth))
         v = gathered(v_rows, listed, values, padded(block.value_depth))
         return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, listed), end
-    if array_hides_all(change, block, token + key, n):
+    if is_skipped(change, block, token + key, n):
         return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
     k_rows, v_rows = locate(chunks, batch, chunk, head, first + key, n)
     k, v = _readable_keys(block, k_rows, v_rows, keys, values, hidden, key)
@@ -235,6 +237,20 @@ def _block(room, n_rows, n_heads, lanes_a_row, depth, value_depth, tokens, n_que
         address_of(room[1]), address_of(room[2]), address_of(room[3]), address_of(room[7]), levels,
         levels + room[8].size // 2 * ITEM, tokens, dots, part,
     )  # fmt: skip
+
+
+@inlined
+def _leaving_out(change, block, queries, douts, chunks, item, first_row, runs, query_factor):
+    """Return a `Change` that leaves out the tiles of a block that add 0 to all gradients, if that saves time."""
+    if not may_leave_out(change, block, runs, block.lse):
+        return change
+    batch, kv_head, head, n_rows, n_lanes = item[0], item[1], item[2], block.n_rows, block.n_lanes
+    are_finite = np.isfinite(longest_query(douts, 0, batch, head, first_row, n_rows, n_lanes))
+    for n in range(-(-n_lanes // PANEL)):
+        are_finite &= is_finite(_panel(block, n).delta, padded(_panel(block, n).n_lanes), as_real(2))
+    length = longest_query(queries, 0, batch, head, first_row, n_rows, n_lanes) * query_factor
+    reach = reach_of(change, length, chunks, batch, kv_head, runs, True)
+    return without_underflow(change, block, block.lse, reach) if are_finite else change
 
 
 _ROOM = types.UniTuple(REAL[::1], 11)
@@ -324,18 +340,18 @@ def differentiate(
             if begins:
                 fill(dq_sums, n_sums, _ZERO)
                 _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor)
+            runs = pieces[blocks[m, 2] : blocks[m, 3]]
+            of_block = _leaving_out(changing, block, queries, douts, chunks, items[item], first_row, runs, query_factor)
             n_recent, is_kept = 0, not begins  # keys since the last `fold`
-            for p in range(blocks[m, 2], blocks[m, 3]):
-                key, column = np.int64(0), starts[pieces[p, 0]] + pieces[p, 1]
-                at = bias_at + pieces[p, 5] * bias_item if bias_row < 0 else block_bias + column * bias_item
+            for run in runs:
+                key, column = np.int64(0), starts[run[0]] + run[1]
+                at = bias_at + run[5] * bias_item if bias_row < 0 else block_bias + column * bias_item
                 bias = BiasSums(at, bias_row, bias_item)
-                while key < pieces[p, 2]:
-                    keys, key = _next_keys(
-                        chunks, batch, kv_head, pieces[p], key, most_keys, block, room, flags, changing
-                    )
+                while key < run[2]:
+                    keys, after = _next_keys(chunks, batch, kv_head, run, key, most_keys, block, room, flags, of_block)
                     if keys.n > 0:
-                        _add_keys(block, keys, column, changing, factor, room, key_sums, bias)
-                    n_recent += keys.n
+                        _add_keys(block, keys, column, of_block, factor, room, key_sums, bias)
+                    n_recent, key = n_recent + (keys.n or after - key), after  # skipping must not move a `fold`
                     if n_recent >= FOLD_KEYS:
                         fold(dq_sums, kept, n_sums, is_kept)
                         n_recent, is_kept = 0, True

@@ -6,22 +6,24 @@ import numpy as np
 from numba import int64, types, void
 from numba.extending import register_jitable
 
-from cqs.schedule.block_sizes import TILE_KEYS
+from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import compiled_for_amx, inlined
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where, tokens_of
+from .low_bias import is_left_out
 from .mask_array import Shown, hide_by_array, shown_by_array
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
 from .reading import IN_PLACE, ROW, locate, read, readable
 from .scores import CHANGE_TYPE, change_scores
+from .tiles import fill
 from .vectors import LANES
 
 __all__ = ["Joined", "join_keys", "mask_tile", "seen_tiles"]
 
 _RUN_BYTES = 6 * 8  # per row of `runs`, see `attend`
 _FIRST, _N_KEYS, _KIND, _PLACE, _TOKEN = 8, 2 * 8, 3 * 8, 4 * 8, 5 * 8  # offsets of its columns, in bytes
-_WHOLE = np.int64(0)
+_WHOLE, _NOTHING = np.int64(0), np.float32(-np.inf)
 
 
 class Joined(NamedTuple):
@@ -92,6 +94,9 @@ def seen_tiles(panel, joined, change, between, words):
         seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, between)
         first, end = start + max(seen[0], first), start + min(seen[3], end)
         for tile in range(first // TILE_KEYS, -(-end // TILE_KEYS) if end > first else 0):
+            here = max(tile * TILE_KEYS - start, 0)  # the same keys as in `mask_tile`
+            if is_left_out(change, panel, keys, here, min((tile + 1) * TILE_KEYS - start, keys.first + keys.n) - here):
+                continue
             key = max(first, tile * TILE_KEYS)
             flags = keys.hidden_at + key - start if keys.hidden_at != 0 else 0
             n = min(end, (tile + 1) * TILE_KEYS) - key
@@ -118,4 +123,6 @@ def mask_tile(panel, joined, change, scores, here, n, between, noted, words):
             hide(tile, first, end - first, keys, seen, *lanes, between)
             shown = shown_by_array(change, panel, keys, first, end - first, words)
             hide_by_array(tile, Shown(0, end - first, shown.words), panel.n_lanes)
+            if end - first < n and is_left_out(change, panel, keys, first, end - first):  # unlike another run here
+                fill(tile, (end - first) * PANEL, _NOTHING)
         run, start = run + _RUN_BYTES, start + n_keys

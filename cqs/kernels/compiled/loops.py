@@ -10,37 +10,33 @@ from typing import NamedTuple
 import numpy as np
 from numba import boolean, float64, int32, int64, void
 from numba.extending import register_jitable
-from numba.types import UniTuple
 
 from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LINE_BYTES, PANEL, TILE_KEYS
 
 from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
-from .decorators import compiled, inlined, linked
+from .decorators import compiled, inlined
 from .dots import is_of_few, part_of_block
-from .functions import LIFT
 from .hiding import Flags
 from .joined import join_keys
+from .lengths import longest_query, reach_of
+from .low_bias import putting_off, without_underflow
 from .mask_array import WORD_ITEMS
-from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
-from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
+from .number import IS_DOUBLE, ITEM, REAL, as_real
+from .panels import Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
-from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch, read, transpose_all, write
+from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch
+from .results import TINY, are_valid, write_rows
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
 from .tiles import FOLD_KEYS, add_keys, fill, fold
-from .vectors import HAS_AMX_TILES, LANES, all_less, any_less, load, spread, store
+from .vectors import HAS_AMX_TILES, LANES
 
 __all__ = ["TINY", "attend", "has_amx", "padded", "room_size"]
 
-_ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
-_LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
-TINY = 2.0 ** (LIMITS.minexp + LIMITS.nmant + 7)  # the bound between small and large results
-_TO_ONE = as_real(1 / TINY)
-_NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
-_NAN = as_real(np.nan)
+_ZERO, _NOTHING, _NAN = as_real(0), as_real(-np.inf), as_real(np.nan)
 _ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffers
 
 
@@ -82,25 +78,6 @@ def room_size(n_lanes, n_keys, width, value_width):
     for size in _room_sizes(n_lanes, n_keys, width, value_width):
         total += -(-size // _ALIGNED) * _ALIGNED
     return total
-
-
-@compiled(int64(int64, int64, int64, REAL))
-def _divide(sums, out, width, total):
-    """Write the sums of a row divided by its total weight. Return flags that describe the result."""
-    divisor, zero, squares = spread(total), spread(_ZERO), spread(_ZERO)
-    for e in range(0, width, LANES):
-        numbers = load(sums + e * ITEM) / divisor
-        zero = zero + numbers * spread(_ZERO)
-        lifted = numbers * spread(_TO_ONE)
-        squares = squares + lifted * lifted
-        if e + LANES <= width:
-            store(numbers, out + e * ITEM)
-        else:
-            store(numbers, sums + e * ITEM)
-    for e in range(width // LANES * LANES, width):
-        write(read(sums + e * ITEM, _ZERO), out + e * ITEM)
-    flags = _LARGE if any_less(spread(_ONE), squares) else _SMALL
-    return flags if all_less(zero, spread(_ONE)) else flags | _NOT_FINITE
 
 
 class _Room(NamedTuple):
@@ -193,54 +170,6 @@ def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, roo
     return n, p, key, False
 
 
-@register_jitable
-def _rows_of_sums(panel, sums, rows):
-    """Return the address of a panel's sums with each lane's adjacent; for AMX they are transposed to `rows`."""
-    if panel.pieces == 0:
-        return sums
-    transpose_all(sums, ROW, panel.width, panel.n_lanes, rows, panel.width * ITEM)
-    return rows
-
-
-@compiled(UniTuple(REAL, 2)(REAL, float64, float64))
-def _log_sum(top, scale, total):
-    """Return a log-sum-exp and its rounding error, given the largest product, its factor, and the sum of weights.
-
-    Scores that are so large that numbers are 2 apart, 2^24 in float32, are first rounded, as in the plain formula.
-    Otherwise, their rounding error would leave no digits for the logarithm of the sum. So equal scores have equal
-    weights in every partial result.
-    """
-    score = top * scale if abs(top * scale) < ROUNDED else np.float64(top * as_real(scale))
-    logarithm, lost = (np.log2(total) - LIFT) * _LN2, 0.0
-    if IS_DOUBLE:  # it has a rounding error, too, which is found by exponentiating it again
-        total = total * _LOWER
-        logarithm = np.log(total)
-        root = np.exp(logarithm / -2)
-        lost = total * root * root - 1
-    lse = as_real(score + logarithm)
-    added = lse - score
-    rest = as_real((score - (lse - added)) + (logarithm - added) + lost)
-    return lse, rest if np.isfinite(lse) else _ZERO
-
-
-@linked(int64(PANEL_TYPE, boolean, int64, int64, int64, float64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
-def _write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
-    """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key."""
-    flags, width, sums = 0, out.shape[2], panel.kept if is_kept else panel.sums
-    totals, sums = sums + panel.width * ROW, _rows_of_sums(panel, sums, rows)
-    r, i = divmod(panel.lane, panel.n_rows)
-    for j in range(panel.n_lanes):
-        top, total = read(panel.tops + j * ITEM, _ZERO), read(totals + j * ITEM, _ZERO)
-        h, row = head + r, first_row + i
-        place = out.ctypes.data + (h * out.shape[1] + row) * width * ITEM
-        counts = total != 0  # 0 if it sees no key, or a bias of -inf hides all; then only NaN is reported
-        row_flags = _divide(sums + j * panel.width * ITEM, place, width, total if counts else _ONE)
-        flags |= row_flags if counts else row_flags & _NOT_FINITE
-        lse[h, row], rest[h, row] = _log_sum(top, scale, total) if counts else (_NOTHING, _ZERO)
-        r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
-    return flags
-
-
 @inlined
 def _attend_item(
     queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
@@ -248,7 +177,7 @@ def _attend_item(
 ):  # fmt: skip
     """Compute attention for the query heads of an item. Return whether the result is valid, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
-    first_row, end_row, p, end_run = rows
+    first_row, end_row, first_run, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
     part = part_of_block(end_row - first_row, lanes_a_row, out.shape[1], queries[0, 5])
     block = _block(n_lanes, end_row - first_row, queries[0, 5], part, out.shape[2], tokens, pieces, room)
@@ -256,19 +185,24 @@ def _attend_item(
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
     for n in range(n_panels if begins else 0):
         is_small |= _fill_panel(panel_of(block, n), queries, shifts, batch, head, first_row, query_factor, room.rows)
-    rounding = round_small_to_zero()
+    p, tiles = first_run, putting_off(change, block, runs[first_run:end_run])
+    is_put_off, rounding = not np.isnan(tiles.low), round_small_to_zero()
     n_recent, n_keys, is_kept, key = 0, 0, not begins, 0  # keys since the last `fold`, and in total
     while p < end_run:
         round_as_before(rounding)  # subnormal keys matter if queries are large
         n, p, key, are_small = _add_next_keys(
-            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, change, factor,
-            is_kept,
-        )  # fmt: skip
+            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, tiles, factor, is_kept
+        )
         is_small |= are_small
         n_recent, n_keys = n_recent + n, n_keys + n
         if n_recent >= FOLD_KEYS:
             fold(room.sums, room.kept, n_sums, is_kept)
             n_recent, is_kept = 0, True
+        if p == end_run and is_put_off:
+            length = longest_query(queries, shifts, batch, head, first_row, block.n_rows, n_lanes) * query_factor
+            reach = reach_of(change, length, chunks, batch, kv_head, runs[first_run:end_run], True)
+            tiles, is_put_off = without_underflow(tiles, block, block.tops, reach), False
+            p = end_run if tiles.low >= tiles.high else first_run
     if is_small:  # marks the result as invalid
         fill(room.sums, n_sums, _NAN)
     if is_kept or not ends:
@@ -276,10 +210,8 @@ def _attend_item(
     round_as_before(rounding)
     result_flags, first_head = 0, batch * (out.shape[0] // queries.shape[0]) + head
     for n in range(n_panels if ends else 0):
-        result_flags |= _write_rows(
-            panel_of(block, n), is_kept, room.rows, first_head, first_row, scale, out, lse, rest
-        )
-    return result_flags & _NOT_FINITE == 0 and result_flags != _SMALL, n_keys
+        result_flags |= write_rows(panel_of(block, n), is_kept, room.rows, first_head, first_row, scale, out, lse, rest)
+    return are_valid(result_flags), n_keys
 
 
 @compiled(

@@ -30,7 +30,9 @@ __all__ = [
     "copy_rows",
     "is_contiguous",
     "locate",
+    "locate_query",
     "nth",
+    "number_at",
     "pack_queries",
     "padded",
     "pitch",
@@ -107,7 +109,7 @@ def nth(listed, i):
 
 
 @compiled(REAL(int64, int64))
-def _number(address, kind):
+def number_at(address, kind):
     """Return the number at an address."""
     if kind == FLOAT32:
         return as_real(read(address, np.float32(0)))
@@ -141,7 +143,7 @@ def copy_row(row, item_bytes, kind, width, factor, target, target_width):
         write(_ZERO, target + d * ITEM)
     if width < LANES:
         for d in range(width):
-            write(_number(row + d * item_bytes, kind) * factor, target + d * ITEM)
+            write(number_at(row + d * item_bytes, kind) * factor, target + d * ITEM)
         return
     for first in range(0, width, LANES):
         d = min(first, width - LANES)  # the last vector may overlap the one before
@@ -155,7 +157,7 @@ def copy_listed(row, item_bytes, kind, listed, n, target):
         copy_row(row, item_bytes, kind, n, _ONE, target, padded(n))
         return
     for i in range(padded(n)):
-        write(_number(row + nth(listed, i) * item_bytes, kind) if i < n else _ZERO, target + i * ITEM)
+        write(number_at(row + nth(listed, i) * item_bytes, kind) if i < n else _ZERO, target + i * ITEM)
 
 
 @linked(void(*[int64] * 6))
@@ -271,6 +273,12 @@ def _shifted(row, shifts):
     while row >= read(shifts, np.int64(0)):
         shifts += 2 * TOKEN_BYTES
     return row + read(shifts + TOKEN_BYTES, np.int64(0))
+
+
+@register_jitable
+def locate_query(queries, shifts, batch, head, row):
+    """Return the `Rows` of one query."""
+    return _rows(queries[batch], head, _shifted(row, shifts), np.int64(1))
 
 
 @linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, int64, REAL, int64))

@@ -1,7 +1,7 @@
 """Changes of the scores of a tile before the mask: a soft cap, a bias or ALiBi, and dropping at random."""
 
 import numpy as np
-from numba import boolean, int64, types, void
+from numba import boolean, float64, int64, types, void
 
 from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LINE_BYTES, PANEL, TILE_KEYS
@@ -21,7 +21,7 @@ _KEYS_BYTES, _ADDRESS_BYTES = TILE_KEYS * ITEM, 8
 CHANGE_ITEMS = PANEL * (_ADDRESS_BYTES + _KEYS_BYTES) // ITEM  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 15)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 15, float64, float64)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
 
@@ -36,7 +36,7 @@ def change_of_head(change, of_heads, slopes, head):
         change.is_made, change.factor, change.cap, slope, of_heads[head, 2], of_heads[head, 0],
         change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
         change.bias_head, of_slopes, of_heads[head, 3], change.mask_row, of_heads[head, 4], change.band_keys,
-        change.n_sinks,
+        change.n_sinks, change.low, change.high,
     )  # fmt: skip
 
 

@@ -24,6 +24,7 @@ from .hiding import (
     seen_where,
     tokens_of,
 )
+from .low_bias import is_left_out, is_low
 from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
@@ -64,6 +65,7 @@ __all__ = [
     "compared",
     "fill",
     "fold",
+    "is_skipped",
     "next_tile",
     "raise_tops",
     "rescale",
@@ -248,7 +250,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
     shown = shown_by_array(change, panel, keys, key, n, room.words)
     key, n = key + shown.first, shown.n
-    if n <= 0:
+    if n <= 0 or is_left_out(change, panel, keys, key, n):
         return
     k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
     lane, n_lanes, factors, totals = panel.lane, panel.n_lanes, room.between + 2 * ROW, panel.sums + panel.width * ROW
@@ -286,11 +288,17 @@ def _access_of(block, rows):
     return IN_PLACE if is_brief and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
 
 
+@register_jitable
+def is_skipped(change, block, key_token, n_keys):
+    """Return whether an array, or a low bias, hides all of these keys from a block."""
+    return array_hides_all(change, block, key_token, n_keys) or is_low(change, block, key_token, n_keys)
+
+
 @inlined
 def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values, flags, change):
     """Return the `Keys` of the tile from number `key` of run `p` on, and the key to continue with.
 
-    There are none if an array hides them. `values` is the buffer for values, or 0 if they are not needed.
+    There are none if `is_skipped` says so. `values` is the buffer for values, or 0 if they are not needed.
     """
     k_rows, v_rows = tile_at(chunks, batch, head, runs, p, key, most_keys)
     n, kind, token, hidden = k_rows.n, runs[p, 3], runs[p, 5], hidden_where(runs[p, 0], runs[p, 1], flags)
@@ -301,7 +309,7 @@ def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values,
         k = gathered(k_rows, room.words, room.keys, block.depth)
         v = gathered(v_rows, room.words, values, block.width) if values != 0 else k
         return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, room.words), end
-    if are_hidden(hidden_here, n) or array_hides_all(change, block, token + key, n):
+    if are_hidden(hidden_here, n) or is_skipped(change, block, token + key, n):
         return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
     k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows))
     if values != 0:

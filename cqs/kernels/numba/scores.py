@@ -1,7 +1,7 @@
 """Changes of scores in the form that the compiled kernel takes: numbers, and the address of a bias."""
 
 from functools import cache
-from math import prod
+from math import nan, prod
 from typing import NamedTuple
 
 import numpy as np
@@ -45,6 +45,8 @@ class Change(NamedTuple):
     band_start: int = 0  # what is shown whatever that array says; see `MaskArray`
     band_keys: int = 0
     n_sinks: int = 0
+    low: float = nan  # the loops leave out tiles whose largest bias is at most this; see `compiled.low_bias`
+    high: float = nan  # or more than this
 
 
 class Changes(NamedTuple):
