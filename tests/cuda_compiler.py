@@ -24,6 +24,9 @@ def nvrtc() -> ctypes.CDLL | None:
         files = metadata.files(_PACKAGE) or []
     except metadata.PackageNotFoundError:
         return None
+    for file in files:
+        if file.name.startswith("libnvrtc-builtins.so"):  # version 13.0 does not look for it in its own directory
+            ctypes.CDLL(str(file.locate()))
     found = [file for file in files if re.fullmatch(r"libnvrtc\.so\.\d+", file.name)]
     return ctypes.CDLL(str(found[0].locate())) if found else None
 

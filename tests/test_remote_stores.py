@@ -49,7 +49,8 @@ class Distant(zarr.storage.WrapperStore):
 
 
 def distant(path: Path, data: Any = X, **layout: Any) -> zarr.Array:
-    zarr.create_array(path, data=data, **(layout or CHUNKS))
+    # with `data=`, Zarr 3.1.0 writes the chunks of a shard at the same time, which may damage it
+    zarr.create_array(path, shape=data.shape, dtype=data.dtype, **(layout or CHUNKS))[...] = data
     return zarr.open_array(Distant(zarr.storage.LocalStore(path)))
 
 
