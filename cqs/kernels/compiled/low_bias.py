@@ -48,26 +48,44 @@ def _with_row(highest, row, item_bytes, kind, n):
     return highest
 
 
+@register_jitable
+def _highest_of_array(change, head, tokens, n_rows, key_token, n_keys, enough):
+    """Do what `_highest` does, for some rows of one head of an array."""
+    highest, item = spread(_NOTHING), change.bias_item
+    for i in range(n_rows if change.bias_row != 0 else 1):
+        row = change.bias + head * change.bias_head + nth(tokens, i) * change.bias_row + key_token * item
+        highest = _with_row(highest, row, item, change.bias_kind, n_keys)
+        if any_less(spread(enough), highest):
+            break
+        for offset in range(0, TILE_KEYS * min(item, ITEM), LINE_BYTES):  # of the next tile
+            prefetch(row + n_keys * item + offset)
+    return largest_of(highest)
+
+
+@register_jitable
+def _highest_of_alibi(change, head, tokens, n_rows, key_token, n_keys):
+    """Return the largest bias of some keys, and the tokens from the first of some rows to the last, in one head."""
+    first = last = nth(tokens, 0)
+    for i in range(n_rows):
+        first, last = min(first, nth(tokens, i)), max(last, nth(tokens, i))
+    least, most = first + change.offset - (key_token + n_keys - 1), last + change.offset - key_token
+    slope = read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope
+    distance = max(least, -most, 0) if slope > 0 else max(-least, most)
+    return max(-slope * as_real(distance), _LOWEST) if np.isfinite(slope) else _INFINITE
+
+
 @linked(REAL(CHANGE_TYPE, *[int64] * 6, REAL))
 def _highest(change, tokens, n_rows, lane, n_lanes, key_token, n_keys, enough):
     """Return the largest bias of some lanes and keys, or any that is more than `enough`. See `change_scores`."""
-    (head, row), highest, before, item = divmod(lane, n_rows), spread(_NOTHING), 0, change.bias_item
-    for _ in range(n_lanes):
-        token = read(tokens + row * TOKEN_BYTES, np.int64(0))
-        place = change.bias + head * change.bias_head + token * change.bias_row + key_token * item
+    (head, row), highest = divmod(lane, n_rows), _NOTHING
+    while n_lanes > 0 and not highest > enough:
+        of_rows, n = tokens + row * TOKEN_BYTES, min(n_rows - row, n_lanes)
         if change.bias == 0:
-            slope = read(change.slopes + head * ITEM, _ZERO) if change.slopes != 0 else change.slope
-            to_first = token + change.offset - key_token
-            least = max(-to_first, to_first - n_keys + 1, 0)
-            highest = larger(highest, spread(max(-slope * as_real(least if slope > 0 else least + n_keys), _LOWEST)))
-        elif place != before:  # as it is for padding
-            highest, before = _with_row(highest, place, item, change.bias_kind, n_keys), place
-            for offset in range(0, TILE_KEYS * min(item, ITEM), LINE_BYTES):
-                prefetch(place + n_keys * item + offset)
-        if any_less(spread(enough), highest):
-            break
-        head, row = (head, row + 1) if row + 1 < n_rows else (head + 1, 0)
-    return largest_of(highest)
+            highest = max(highest, _highest_of_alibi(change, head, of_rows, n, key_token, n_keys))
+        else:
+            highest = max(highest, _highest_of_array(change, head, of_rows, n, key_token, n_keys, enough))
+        head, row, n_lanes = head + 1, 0, n_lanes - n
+    return highest
 
 
 @register_jitable
