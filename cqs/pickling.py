@@ -23,27 +23,21 @@ class _Needed(np.ndarray[Any, Any]):
 
 
 class _Packed(NamedTuple):
-    """Parts of an array of some `shape`, which is broadcast to `whole`.
-
-    Booleans that are not adjacent along their last axis must stay so. The compiled kernel would otherwise read them in
-    place, and add in another order than in the sender's process. They are stored backwards, with a `step` of -1.
-    """
+    """Parts of an array of some `shape`, which is broadcast to `whole`."""
 
     parts: list[tuple[Place, npt.NDArray[Any]]]
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
     whole: tuple[int, ...]
-    step: int
 
     def unpacked(self) -> npt.NDArray[Any]:
         """Return the array, with zeros outside the parts. The system gives no memory to pages that stay unused.
 
         It is pickled with the same parts again, since the scheduler of Dask unpickles each task to pass it on.
         """
-        if len(self.parts) == 1 and self.parts[0][1].shape == self.shape and self.step == 1:
+        if len(self.parts) == 1 and self.parts[0][1].shape == self.shape:
             return np.broadcast_to(self.parts[0][1], self.whole)
         array = np.zeros(self.shape, self.dtype)
-        array = array if self.step == 1 else array[..., ::-1]
         for place, part in self.parts:
             array[place] = part
         return needed_at(np.broadcast_to(array, self.whole), [place for place, _ in self.parts])
@@ -98,12 +92,11 @@ def _packed(x: Any) -> Any:
         return x
     places = x.places if isinstance(x, _Needed) else None
     numbers = unexpanded(x.view(np.ndarray))
-    step = -1 if x.dtype == bool and x.strides[-1:] not in ((), (0,), (1,)) else 1
-    if places is None and numbers.shape == x.shape and step == 1:
+    if places is None and numbers.shape == x.shape:
         return x if type(x) is np.ndarray else numbers  # a copy of a view would be apart from other uses of `x`
     places = [(slice(None),) * x.ndim] if places is None else places
     places = [tuple(at if n > 1 else slice(None) for at, n in zip(p, numbers.shape, strict=True)) for p in places]
-    return _Packed([(place, numbers[place]) for place in places], x.dtype, numbers.shape, x.shape, step)
+    return _Packed([(place, numbers[place]) for place in places], x.dtype, numbers.shape, x.shape)
 
 
 def _restored(cls: type, values: dict[str, Any]) -> Any:

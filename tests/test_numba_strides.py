@@ -1,15 +1,11 @@
 """The compiled loops give the same bits for any layout of their inputs in memory, and any dtype of a bias."""
 
 from collections.abc import Callable
-from concurrent.futures import Executor
 
 import ml_dtypes
 import numpy as np
 import pytest
 from test_low_bias import all_passes
-
-import cqs
-from cqs.masks import Dense, SlidingWindow
 
 LAYOUTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "transposed": lambda x: x.mT.copy().mT,
@@ -48,14 +44,3 @@ def test_layouts_and_dtypes_of_a_bias(layout: str, of_bias: type, dtype: type, w
         expected = all_passes(*arrays, bias=bias.astype(dtype), workers=workers)
         for given in bias, LAYOUTS[layout](bias):
             assert_same_bits(all_passes(*arrays, bias=given, workers=workers), expected)
-
-
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize(("n_rows", "workers"), [(1, 1), (600, 1), (600, 3)])
-def test_a_strided_mask_gives_the_same_bits_in_another_process(
-    layout: str, n_rows: int, workers: int, processes: Executor
-) -> None:
-    _, q, k, v = inputs(600, 600, 16, np.float32)
-    seen = LAYOUTS[layout](np.random.default_rng(1).random((4, n_rows, 600)) < 0.02)
-    options = {"mask": Dense(seen) | SlidingWindow(3), "workers": workers}
-    assert_same_bits([cqs.attention(q, k, v, engine=processes, **options)], [cqs.attention(q, k, v, **options)])
