@@ -36,7 +36,7 @@ BIASES: dict[str, Callable[[], Any]] = {
     "transposed, of float64": lambda: np.asfortranarray(additive(abs(AHEAD) < 50, -1e9), np.float64),
     "padding, of float16": lambda: additive(np.arange(S) > np.reshape([500, 700], (2, 1, 1)), -1e4).astype(np.float16),
     "gradual": lambda: np.float32(-0.5) * abs(AHEAD).astype(np.float32),
-    "by distance": lambda: Relative(additive(abs(np.arange(T + S - 1) - 600) < 70, -1e3)),
+    "by distance": lambda: Relative(additive(abs(np.arange(T + S - 1) - 600) < 70, -1e4)),
     "ALiBi": lambda: ALiBi([4, 0.5], offset=400),
     "rising ALiBi": lambda: ALiBi([-0.5, 0], offset=-1),
 }
@@ -107,25 +107,33 @@ def test_long_rows_keep_their_partial_sums(most_work: int, monkeypatch: pytest.M
     assert_no_bit_changes(inputs(n_keys=9000), bias=bias, workers=1)
 
 
-@pytest.mark.parametrize("options", [{"scale": 1.0}, {"scale": -0.25}, {"scale": 1.0, "softcap": 1024.0}])
+@pytest.mark.parametrize(
+    ("size", "options"), [(64, {"scale": 1.0}), (64, {"scale": -0.25}), (64, {"scale": 1.0, "softcap": 2.0**15}),
+                          (2.0**-80, {"scale": 2.0**35})]
+)  # fmt: skip
 @pytest.mark.parametrize(("key", "column"), [(0, 0), (S - 1, 19)])
-def test_a_large_product_outweighs_a_low_bias(key: int, column: int, options: dict[str, float]) -> None:
-    dout, q, k, v = inputs()
-    q[..., column] = k[..., column] = 0
-    q[1, 77, column], k[0, key, column] = 64, (64 if "softcap" in options else 16) / options["scale"]
-    out, *_, dv, weights = all_passes(dout, q, k, v, bias=additive(abs(AHEAD) < 50, -960), **options)
-    np.testing.assert_allclose([out[1, 77], dv[0, key]], [v[0, key], dout[1, 77]], rtol=1e-3)
-    assert weights[1, :, 0 if key == 0 else -1].max() > 0.1
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_large_product_outweighs_a_low_bias(key, column, size, options, workers) -> None:
+    dout, v = np.random.default_rng(0).standard_normal((2, 2, 2, S, 20), np.float32)
+    q, k, bias = np.zeros_like(v), np.zeros_like(v), additive(abs(np.arange(S)[None] % 300 - 150) < 30, -1e4)
+    q[1, 1, 777, column], k[1, 1, key, column] = size, 11_000 / size / options["scale"]
+    two_runs = Sinks(300) | ~Sinks(590)
+    out, *_, dv, weights = all_passes(dout, q, k, v, bias=bias, mask=two_runs, workers=workers, **options)
+    np.testing.assert_allclose([out[1, 1, 777], dv[1, 1, key]], [v[1, 1, key], dout[1, 1, 777]], rtol=1e-3)
+    assert weights[1, 1, :, 0 if key == 0 else -1].max() > 0.01
 
 
 @pytest.mark.parametrize(("dtype", "low", "value"), [("float32", -95, 1e18), ("float64", -720, 1e150)])
 def test_the_smallest_weights_still_count(dtype: str, low: float, value: float) -> None:
     _, q, k, v = inputs(dtype)
     v[..., 0], v[0, 0, 0] = 0, value
-    bias = additive(np.arange(S)[None] == 500, -1e4)
-    bias[0, 0] = low
-    out = cqs.attention(0 * q, k, v, bias=bias)
+    bias = additive(np.arange(S)[None] == 500, -1e9)
+    bias[0, 0], q[...], k[...], k[0, 0, 0] = low - 1e4, np.eye(20)[0], 0, 1e4
+    out = cqs.attention(q, k, v, bias=bias, scale=1.0)
     np.testing.assert_allclose(out[..., 0], np.exp(low + np.log(value)), rtol=1e-5)
+    bias[0, 0] = low
+    *_, dv, _ = all_passes(np.full_like(q, value / 8), 0 * q, 0 * k, 0 * v, bias=bias)
+    np.testing.assert_allclose(dv[0, 0], 2 * T * np.exp(low + np.log(value / 8)), rtol=1e-5)
 
 
 @pytest.mark.parametrize("row", [0, 100, T - 1])
@@ -156,6 +164,28 @@ def test_what_is_not_finite_passes_through_a_bias_of_minus_infinity(name: str, n
         np.testing.assert_array_equal(np.isfinite(x), np.isfinite(y))
 
 
+@pytest.mark.parametrize("number", [200, 1e30, -1e9])
+@pytest.mark.parametrize("slope", [0, 0.05, 8])
+def test_bits_do_not_depend_on_the_bias_of_later_tokens(number: float, slope: float) -> None:
+    x, behind = inputs(n_keys=1500)[2], np.subtract.outer(*[np.arange(1500)] * 2)
+    bias = (additive(np.arange(1500) % 700 < 300, -1e4) * (slope < 1) - slope * behind).astype(np.float32)
+    before = cqs.attention(x, x, x, bias=bias, is_causal=True)
+    bias[1400:] = bias[:, 1400:] = number
+    after = cqs.attention(x, x, x, bias=bias, is_causal=True)
+    np.testing.assert_array_equal(after[:, :1400], before[:, :1400])
+
+
+@pytest.mark.parametrize("bias", ["causal", "by distance"])
+def test_the_gradient_of_a_bias_is_exact(bias: str) -> None:
+    arrays, options = inputs(), {"bias": BIASES[bias]()}
+    forward = cqs.attention(*arrays[1:], return_lse=True, **options)
+    assert_exact_gradients(cqs.attention_backward(*arrays, *forward, return_dbias=True, **options), *arrays, **options)
+
+
+def test_batch_entries_have_their_own_offsets() -> None:
+    check([np.stack([x, x]) for x in inputs()], bias=ALiBi([4, 1], offset=[0, 700]))
+
+
 def test_bits_depend_neither_on_later_tokens_nor_on_threads() -> None:
     x, options = inputs(n_keys=1500)[2], {"bias": ALiBi([0.25]), "is_causal": True, "scale": -4.0}
     before = cqs.attention(x, x, x, engine=LocalEngine(1), **options)
@@ -177,8 +207,10 @@ def test_far_tiles_are_put_off_and_then_left_out(bias: str, low_tiles: list[int]
     scores = Scores.of(AttentionProblem.of(q, k, v), q, None, BIASES[bias](), None).at((0,))
     changes = changes_of(replace(Region.whole(T, S), scores=scores), None, None, None, np.float32(1))
     block = SimpleNamespace(tokens=changes.tokens.ctypes.data, n_rows=T, n_lanes=T, n_wide=64)
-    levels = np.zeros(256, np.float32)
-    first = low_bias.putting_off(Change(*changes.first), block, np.array([[0, 0, S, 0, 0, 0]]))
-    second = low_bias.without_underflow(first, block, levels.ctypes.data, np.float32(20))
+    levels, runs, flags = np.zeros(256, np.float32), np.array([[0, 0, S, 0, 0, 0]]), SimpleNamespace(hidden_keys=0)
+    assert low_bias.may_leave_out(Change(*changes.first), block, runs, flags, levels.ctypes.data)
+    assert not low_bias.may_leave_out(Change(*changes.first)._replace(mask=1), block, runs, flags, levels.ctypes.data)
+    first = low_bias.put_off_low_tiles(Change(*changes.first), block, runs, flags)
+    second = low_bias.limit_by_levels(first, block, levels.ctypes.data, np.float32(20))
     for change in first, second:
-        assert [n for n in range(9) if low_bias.is_low(change, block, 96 * n, 96)] == low_tiles
+        assert [n for n in range(9) if low_bias.bias_hides_all(change, block, 96 * n, 96)] == low_tiles

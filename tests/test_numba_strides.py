@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from test_low_bias import all_passes
 
+from cqs.testing import assert_exact
+
 LAYOUTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "transposed": lambda x: x.mT.copy().mT,
     "Fortran": np.asfortranarray,
@@ -42,5 +44,6 @@ def test_layouts_and_dtypes_of_a_bias(layout: str, of_bias: type, dtype: type, w
     for T, S, width in SIZES:
         arrays, bias = inputs(T, S, width, dtype), np.random.default_rng(1).standard_normal((4, T, S)).astype(of_bias)
         expected = all_passes(*arrays, bias=bias.astype(dtype), workers=workers)
+        assert_exact(expected[0], *arrays[1:], bias=bias.astype(dtype))
         for given in bias, LAYOUTS[layout](bias):
             assert_same_bits(all_passes(*arrays, bias=given, workers=workers), expected)

@@ -21,8 +21,8 @@ from .dots import part_of_block
 from .functions import LIFT
 from .gathering import NOT_LISTED, gathered, list_keys, scatter
 from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen_where
-from .lengths import longest_query, reach_of
-from .low_bias import may_leave_out, without_underflow
+from .lengths import max_query_length, reach_of
+from .low_bias import limit_by_levels, may_leave_out
 from .mask_array import WORD_ITEMS
 from .number import ITEM, REAL, as_real
 from .reading import (
@@ -240,17 +240,17 @@ def _block(room, n_rows, n_heads, lanes_a_row, depth, value_depth, tokens, n_que
 
 
 @inlined
-def _leaving_out(change, block, queries, douts, chunks, item, first_row, runs, query_factor):
+def _change_of_block(change, block, queries, douts, chunks, item, first_row, runs, flags, query_factor):
     """Return a `Change` that leaves out the tiles of a block that add 0 to all gradients, if that saves time."""
-    if not may_leave_out(change, block, runs, block.lse):
+    if not may_leave_out(change, block, runs, flags, block.lse):
         return change
     batch, kv_head, head, n_rows, n_lanes = item[0], item[1], item[2], block.n_rows, block.n_lanes
-    are_finite = np.isfinite(longest_query(douts, 0, batch, head, first_row, n_rows, n_lanes))
+    are_finite = np.isfinite(max_query_length(douts, 0, batch, head, first_row, n_rows, n_lanes))
     for n in range(-(-n_lanes // PANEL)):
         are_finite &= is_finite(_panel(block, n).delta, padded(_panel(block, n).n_lanes), as_real(2))
-    length = longest_query(queries, 0, batch, head, first_row, n_rows, n_lanes) * query_factor
+    length = max_query_length(queries, 0, batch, head, first_row, n_rows, n_lanes) * query_factor
     reach = reach_of(change, length, chunks, batch, kv_head, runs, True)
-    return without_underflow(change, block, block.lse, reach) if are_finite else change
+    return limit_by_levels(change, block, block.lse, reach) if are_finite else change
 
 
 _ROOM = types.UniTuple(REAL[::1], 11)
@@ -328,7 +328,7 @@ def differentiate(
     for item in range(items.shape[0]):
         batch, kv_head, head = items[item, 0], items[item, 1], items[item, 2]
         first_head = batch * (dq.shape[0] // queries.shape[0]) + head
-        changing = change_of_head(Change(*change), of_heads, slopes, first_head)
+        of_head = change_of_head(Change(*change), of_heads, slopes, first_head)
         if opens:
             head_sums[:], sums[2][:] = _ZERO, _ZERO
         for m in range(items[item, 4], items[item, 5]):
@@ -341,16 +341,18 @@ def differentiate(
                 fill(dq_sums, n_sums, _ZERO)
                 _pack(block, queries, douts, lse, delta, batch, head, first_row, query_factor)
             runs = pieces[blocks[m, 2] : blocks[m, 3]]
-            of_block = _leaving_out(changing, block, queries, douts, chunks, items[item], first_row, runs, query_factor)
+            changing = _change_of_block(
+                of_head, block, queries, douts, chunks, items[item], first_row, runs, flags, query_factor
+            )
             n_recent, is_kept = 0, not begins  # keys since the last `fold`
             for run in runs:
                 key, column = np.int64(0), starts[run[0]] + run[1]
                 at = bias_at + run[5] * bias_item if bias_row < 0 else block_bias + column * bias_item
                 bias = BiasSums(at, bias_row, bias_item)
                 while key < run[2]:
-                    keys, after = _next_keys(chunks, batch, kv_head, run, key, most_keys, block, room, flags, of_block)
+                    keys, after = _next_keys(chunks, batch, kv_head, run, key, most_keys, block, room, flags, changing)
                     if keys.n > 0:
-                        _add_keys(block, keys, column, of_block, factor, room, key_sums, bias)
+                        _add_keys(block, keys, column, changing, factor, room, key_sums, bias)
                     n_recent, key = n_recent + (keys.n or after - key), after  # skipping must not move a `fold`
                     if n_recent >= FOLD_KEYS:
                         fold(dq_sums, kept, n_sums, is_kept)

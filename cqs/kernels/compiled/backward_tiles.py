@@ -12,7 +12,7 @@ from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
 from .functions import tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part, tokens_of
-from .low_bias import is_left_out
+from .low_bias import is_outside_limits
 from .mask_array import hide_by_array, shown_by_array
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .products import multiply, multiply_ahead, score_tile
@@ -145,7 +145,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         shown = shown_by_array(change, panel, keys, key, n, room + CHANGE_ITEMS * ITEM)
         key, n = key + shown.first, shown.n
         n_before, flags = key - keys.first, keys.hidden_at + key if keys.hidden_at != 0 else 0
-        if n <= 0 or are_hidden(flags, n) or is_left_out(change, panel, keys, key, n):
+        if n <= 0 or are_hidden(flags, n) or is_outside_limits(change, panel, keys.token + key, n):
             continue
         k, v = keys.k + n_before * keys.k_row, keys.v + n_before * keys.v_row
         dk_here, dv_here = dk + n_before * row, dv + n_before * value_row

@@ -17,7 +17,7 @@ _SHIFT = 129 if IS_DOUBLE else 65  # 2^(n + _SHIFT) is a normal number for all n
 _ROUNDER = as_real(1.5 * 2.0**_DIGITS + _SHIFT + LIMITS.maxexp - 1)
 _LEAST_2 = as_real(LIMITS.minexp - _SHIFT)  # for these exponents and below, powers are 0
 _LEAST_E = as_real(_LEAST_2 * 0.6931471805599453)
-UNDERFLOW = -_LEAST_E  # 132 in float32, and 798 in float64
+UNDERFLOW = -_LEAST_E  # scores this far below the largest have a weight of 0: 132 in float32, 798 in float64
 _TO_NEAREST, _AS_SET = ir.IntType(32)(0), ir.IntType(32)(4)  # AVX-512 rounds to the nearest, or as the thread is set to
 _LOG2_E = as_real(1.4426950408889634)
 # ln 2 in two parts; multiples of the first are exact

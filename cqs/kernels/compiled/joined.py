@@ -10,7 +10,7 @@ from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import compiled_for_amx, inlined
 from .hiding import Flags, Keys, are_hidden, hidden_where, hide, seen_by_lanes, seen_where, tokens_of
-from .low_bias import is_left_out
+from .low_bias import is_outside_limits
 from .mask_array import Shown, hide_by_array, shown_by_array
 from .panels import PANEL_TYPE
 from .pieces import STEP, TILE_BYTES, in_steps, split_keys, split_last_values, split_values
@@ -94,8 +94,8 @@ def seen_tiles(panel, joined, change, between, words):
         seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, between)
         first, end = start + max(seen[0], first), start + min(seen[3], end)
         for tile in range(first // TILE_KEYS, -(-end // TILE_KEYS) if end > first else 0):
-            here = max(tile * TILE_KEYS - start, 0)  # the same keys as in `mask_tile`
-            if is_left_out(change, panel, keys, here, min((tile + 1) * TILE_KEYS - start, keys.first + keys.n) - here):
+            here, stop = max(tile * TILE_KEYS - start, 0), min((tile + 1) * TILE_KEYS - start, keys.first + keys.n)
+            if is_outside_limits(change, panel, keys.token + here, stop - here):  # the same keys as in `mask_tile`
                 continue
             key = max(first, tile * TILE_KEYS)
             flags = keys.hidden_at + key - start if keys.hidden_at != 0 else 0
@@ -123,6 +123,6 @@ def mask_tile(panel, joined, change, scores, here, n, between, noted, words):
             hide(tile, first, end - first, keys, seen, *lanes, between)
             shown = shown_by_array(change, panel, keys, first, end - first, words)
             hide_by_array(tile, Shown(0, end - first, shown.words), panel.n_lanes)
-            if end - first < n and is_left_out(change, panel, keys, first, end - first):  # unlike another run here
-                fill(tile, (end - first) * PANEL, _NOTHING)
+            if end - first < n and is_outside_limits(change, panel, keys.token + first, end - first):
+                fill(tile, (end - first) * PANEL, _NOTHING)  # the tile is only computed for its other runs
         run, start = run + _RUN_BYTES, start + n_keys

@@ -20,8 +20,8 @@ from .decorators import compiled, inlined
 from .dots import is_of_few, part_of_block
 from .hiding import Flags
 from .joined import join_keys
-from .lengths import longest_query, reach_of
-from .low_bias import putting_off, without_underflow
+from .lengths import max_query_length, reach_of
+from .low_bias import limit_by_levels, put_off_low_tiles
 from .mask_array import WORD_ITEMS
 from .number import IS_DOUBLE, ITEM, REAL, as_real
 from .panels import Block, n_panels_of, panel_of
@@ -185,13 +185,13 @@ def _attend_item(
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
     for n in range(n_panels if begins else 0):
         is_small |= _fill_panel(panel_of(block, n), queries, shifts, batch, head, first_row, query_factor, room.rows)
-    p, tiles = first_run, putting_off(change, block, runs[first_run:end_run])
-    is_put_off, rounding = not np.isnan(tiles.low), round_small_to_zero()
+    p, limited = first_run, put_off_low_tiles(change, block, runs[first_run:end_run], flags)
+    is_put_off, rounding = not np.isnan(limited.low), round_small_to_zero()
     n_recent, n_keys, is_kept, key = 0, 0, not begins, 0  # keys since the last `fold`, and in total
     while p < end_run:
         round_as_before(rounding)  # subnormal keys matter if queries are large
         n, p, key, are_small = _add_next_keys(
-            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, tiles, factor, is_kept
+            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, limited, factor, is_kept
         )
         is_small |= are_small
         n_recent, n_keys = n_recent + n, n_keys + n
@@ -199,10 +199,11 @@ def _attend_item(
             fold(room.sums, room.kept, n_sums, is_kept)
             n_recent, is_kept = 0, True
         if p == end_run and is_put_off:
-            length = longest_query(queries, shifts, batch, head, first_row, block.n_rows, n_lanes) * query_factor
+            length = max_query_length(queries, shifts, batch, head, first_row, block.n_rows, n_lanes) * query_factor
             reach = reach_of(change, length, chunks, batch, kv_head, runs[first_run:end_run], True)
-            tiles, is_put_off = without_underflow(tiles, block, block.tops, reach), False
-            p = end_run if tiles.low >= tiles.high else first_run
+            limited, is_put_off = limit_by_levels(limited, block, block.tops, reach), False
+            if np.isnan(limited.low) or limited.low < limited.high:  # some of those tiles may matter after all
+                p = first_run
     if is_small:  # marks the result as invalid
         fill(room.sums, n_sums, _NAN)
     if is_kept or not ends:

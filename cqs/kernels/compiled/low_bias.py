@@ -5,11 +5,14 @@ largest score or its log-sum-exp, then its weight is exactly 0. Leaving out such
 are not finite, since 0 times NaN is NaN. The reach is then NaN, and nothing is left out.
 
 Gradients and maps know the levels. The forward pass does not, so it puts off the tiles that look low, and afterwards
-computes those that matter after all. Which it puts off depends on the bias alone: the order decides the last bits of a
-row, which must not depend on other queries, or on keys that it does not see.
+computes those that matter after all. The order decides the last bits of a row, which must not depend on what it does
+not see. So queries and keys have no say in it. And of an array, only what looks like a mask is put off: if a row has
+keys with and without such a bias, it gets the same bits in either order.
 
 A *limit* is a bias up to which tiles are left out. It is NaN if none are.
 """
+
+from typing import NamedTuple
 
 import numpy as np
 from numba import int64, types
@@ -20,19 +23,21 @@ from cqs.schedule.block_sizes import LINE_BYTES, TILE_KEYS
 
 from .decorators import linked, of_vectors
 from .functions import UNDERFLOW
-from .hiding import tokens_of
 from .number import ITEM, LIMITS, REAL, as_real
 from .prefetching import prefetch
 from .reading import ROW, TOKEN_BYTES, nth, number_at, read
 from .scores import CHANGE_TYPE
 from .vectors import LANES, any_less, larger, largest_of, load_any, spread, where_less
 
-__all__ = ["is_left_out", "is_low", "may_leave_out", "putting_off", "without_underflow"]
+__all__ = ["bias_hides_all", "is_outside_limits", "limit_by_levels", "may_leave_out", "put_off_low_tiles"]
 
 _ZERO, _NOTHING, _INFINITE, _NAN = as_real(0), as_real(-np.inf), as_real(np.inf), as_real(np.nan)
 _LOWEST, _LARGEST = LIMITS.min, LIMITS.max
 _ROUNDING = as_real(2.0**-16)  # relative; far more than the errors of adding a bias and subtracting a level
+_GAP_START, _GAP_END = as_real(-5000), as_real(-9000)  # models mask by -10,000 or less, and may add a position bias
 _LANES_OF_REACH = 24  # finding the reach of a key takes at most as long as computing it for this many lanes
+
+assert Change._fields[-2:] == ("low", "high"), "see `_with_limits`"
 
 
 @of_vectors
@@ -102,22 +107,18 @@ def _with_limits(change, low, high):
 
 
 @register_jitable
-def is_low(change, block, key_token, n_keys):
+def bias_hides_all(change, block, key_token, n_keys):
     """Return whether all panels of a block leave out these keys for a low bias. They need not be copied then."""
     return not np.isnan(change.low) and _highest_of(change, block, 0, key_token, n_keys, change.low) <= change.low
 
 
 @register_jitable
-def is_left_out(change, panel, keys, first, n):
-    """Return whether the largest bias of a tile is outside of the limits. It has n > 0 `Keys` from number `first` on.
-
-    For a list, the keys in its gaps count too.
-    """
+def is_outside_limits(change, panel, key_token, n_keys):
+    """Return whether the largest bias of a tile is outside of the limits of a `Change`. It has at least one key."""
     if np.isnan(change.low) and np.isnan(change.high):
         return False
-    (token, listed), enough = tokens_of(keys, first), change.low if np.isnan(change.high) else change.high
-    start, last = nth(listed, 0), nth(listed, n - 1)
-    highest = _highest_of(change, panel, panel.lane, token + start, last + 1 - start, enough)
+    enough = change.low if np.isnan(change.high) else change.high
+    highest = _highest_of(change, panel, panel.lane, key_token, n_keys, enough)
     return highest <= change.low or highest > change.high
 
 
@@ -138,9 +139,15 @@ def _lowest_level(levels, n_lanes, n_wide):
     return lowest
 
 
-@linked(types.UniTuple(REAL, 2)(CHANGE_TYPE, int64, int64, int64, int64[:, ::1], REAL))
-def _tiles_of_lane(change, tokens, n_rows, lane, runs, limit):
-    """Return the largest bias of those tiles of a lane that are within a limit, and their share of the keys."""
+class _LowTiles(NamedTuple):
+    """The tiles of one lane that are within a limit."""
+
+    highest: np.floating  # their largest bias
+    share: np.floating  # of the keys
+
+
+@linked(types.NamedUniTuple(REAL, 2, _LowTiles)(CHANGE_TYPE, int64, int64, int64, int64[:, ::1], REAL))
+def _low_tiles(change, tokens, n_rows, lane, runs, limit):
     highest, n_low, n_keys = _NOTHING, 0, 0
     for p in range(len(runs)):
         for key in range(0, runs[p, 2], TILE_KEYS):
@@ -149,45 +156,58 @@ def _tiles_of_lane(change, tokens, n_rows, lane, runs, limit):
             if of_tile <= limit:
                 highest, n_low = max(highest, of_tile), n_low + n
             n_keys += n
-    return highest, as_real(n_low / max(n_keys, 1))
+    return _LowTiles(highest, as_real(n_low / max(n_keys, 1)))
 
 
 @register_jitable
 def _sample(change, block, runs, limit):
-    """Return `_tiles_of_lane` of the first and the last lane of a block, and whether leaving these out saves time."""
-    first, of_first = _tiles_of_lane(change, block.tokens, block.n_rows, 0, runs, limit)
-    last, of_last = _tiles_of_lane(change, block.tokens, block.n_rows, block.n_lanes - 1, runs, limit)
-    return first, last, (of_first + of_last) / 2 * block.n_lanes > _LANES_OF_REACH
+    """Return the `_LowTiles` of the first and of the last lane of a block."""
+    first = _low_tiles(change, block.tokens, block.n_rows, 0, runs, limit)
+    return first, _low_tiles(change, block.tokens, block.n_rows, block.n_lanes - 1, runs, limit)
 
 
 @register_jitable
-def _may_gain(change, block):
-    return (change.bias != 0 or change.slope != _ZERO) and block.n_lanes > _LANES_OF_REACH
+def _saves_time(block, first, last):
+    return (first.share + last.share) / 2 * block.n_lanes > _LANES_OF_REACH
 
 
 @register_jitable
-def may_leave_out(change, block, runs, levels):
+def _may_gain(change, block, flags):
+    """Return False for few lanes, and beside booleans, which may hide most of the keys that the reach would read."""
+    has_bias, has_booleans = change.bias != 0 or change.slope != _ZERO, change.mask != 0 or flags.hidden_keys != 0
+    return has_bias and not has_booleans and block.n_lanes > _LANES_OF_REACH
+
+
+@register_jitable
+def _look_masked(tiles):
+    """Return whether `_LowTiles` lie beyond a gap, and are not all that their lane has weights for."""
+    return tiles.highest <= _GAP_END and (tiles.share < 1 or tiles.highest == _NOTHING)
+
+
+@register_jitable
+def may_leave_out(change, block, runs, flags, levels):
     """Return whether so many tiles of a block's runs seem far below its levels that it pays to find the reach."""
-    if not _may_gain(change, block):
+    if not _may_gain(change, block, flags):
         return False
-    return _sample(change, block, runs, _far_below(_lowest_level(levels, block.n_lanes, block.n_wide), _ZERO))[2]
+    limit = _far_below(_lowest_level(levels, block.n_lanes, block.n_wide), _ZERO)
+    return _saves_time(block, *_sample(change, block, runs, limit))
 
 
 @register_jitable
-def putting_off(change, block, runs):
-    """Return a `Change` that leaves out the tiles of a block's runs that will probably not matter.
-
-    The limit is in the middle of the gap between these and others. If that is wide, they need no second look.
-    """
-    if not _may_gain(change, block):
+def put_off_low_tiles(change, block, runs, flags):
+    """Return a `Change` that leaves out the tiles of a block's runs that will probably not matter."""
+    if not _may_gain(change, block, flags):
         return change
-    first, last, _ = _sample(change, block, runs, _LARGEST)
-    limit = _far_below(min(first, last), _ZERO)
-    first, last, saves_time = _sample(change, block, runs, limit)
-    return _with_limits(change, as_real(max(first, last) / 2 + limit / 2), _NAN) if saves_time else change
+    limit, is_alibi = _GAP_START, change.bias == 0
+    if is_alibi:
+        first, last = _sample(change, block, runs, _LARGEST)
+        limit = _far_below(min(first.highest, last.highest), _ZERO)
+    first, last = _sample(change, block, runs, limit)
+    may_reorder = is_alibi or (_look_masked(first) and _look_masked(last))
+    return _with_limits(change, limit, _NAN) if may_reorder and _saves_time(block, first, last) else change
 
 
 @register_jitable
-def without_underflow(change, block, levels, reach):
-    """Return a `Change` for the tiles that may have weights. After `putting_off`, only for those that were put off."""
+def limit_by_levels(change, block, levels, reach):
+    """Return a `Change` for the tiles that may have weights; if `change` has put off some, only among these."""
     return _with_limits(change, _far_below(_lowest_level(levels, block.n_lanes, block.n_wide), reach), change.low)

@@ -13,8 +13,8 @@ from .bins import WIDE, add_to_bins
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, is_of_few, part_of_block, score_few
 from .hiding import Flags, hide, seen_by_lanes, seen_part, tokens_of
-from .lengths import longest_query, reach_of
-from .low_bias import is_left_out, may_leave_out, without_underflow
+from .lengths import max_query_length, reach_of
+from .low_bias import is_outside_limits, limit_by_levels, may_leave_out
 from .mask_array import WORD_ITEMS, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
@@ -107,7 +107,7 @@ def _add_tile(panel, keys, ahead, change, room, factor, columns):
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
     shown = shown_by_array(change, panel, keys, key, n, room.words)
     key, n = key + shown.first, shown.n
-    if n <= 0 or is_left_out(change, panel, keys, key, n):
+    if n <= 0 or is_outside_limits(change, panel, keys.token + key, n):
         return
     k = keys.k + (key - keys.first) * keys.k_row
     if is_of_few(panel):
@@ -204,10 +204,10 @@ def sum_weights(
                 pack_queries(queries, *lanes, room.rows, panel.queries)
             _note_lanes(panel, room, lse, rest, row_bins, sums, first_head, first_row)
         changing = change_of_head(Change(*change), of_heads, slopes, first_head)
-        if first_run < end_run and may_leave_out(changing, block, runs[first_run:end_run], block.tops):
-            length = longest_query(queries, 0, batch, head, first_row, block.n_rows, block.n_lanes) * query_factor
+        if first_run < end_run and may_leave_out(changing, block, runs[first_run:end_run], flags, block.tops):
+            length = max_query_length(queries, 0, batch, head, first_row, block.n_rows, block.n_lanes) * query_factor
             reach = reach_of(changing, length, chunks, batch, kv_head, runs[first_run:end_run], False)
-            changing = without_underflow(changing, block, block.tops, reach)
+            changing = limit_by_levels(changing, block, block.tops, reach)
         for p in range(first_run, end_run):
             columns = address_of(column_bins) + (starts[runs[p, 0]] + runs[p, 1]) * WIDE
             _add_run(chunks, batch, kv_head, runs, p, end_run, block, room, flags, changing, factor, columns)

@@ -108,7 +108,7 @@ def _locate_rows(change, key_token, tokens, n_rows, lane, n_lanes, places):
 
 @linked(int64(CHANGE_TYPE, *[int64] * 4))
 def _copy_transposed(change, n_keys, n_lanes, places, rows):
-    """Do what `_make_readable` does if a bias is transposed, with consecutive rows together. Return how many."""
+    """Do what `_make_readable` does, with consecutive rows together. Return `n_lanes`; 0 if it is not transposed."""
     n_copied, first = n_lanes if 0 < change.bias_row < abs(change.bias_item) else 0, 0
     while first < n_copied:
         row, end = read(places + first * _ADDRESS_BYTES, _WHOLE), first

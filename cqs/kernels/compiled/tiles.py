@@ -24,7 +24,7 @@ from .hiding import (
     seen_where,
     tokens_of,
 )
-from .low_bias import is_left_out, is_low
+from .low_bias import bias_hides_all, is_outside_limits
 from .mask_array import array_hides_all, hide_by_array, shown_by_array
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
@@ -250,7 +250,7 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
     shown = shown_by_array(change, panel, keys, key, n, room.words)
     key, n = key + shown.first, shown.n
-    if n <= 0 or is_left_out(change, panel, keys, key, n):
+    if n <= 0 or is_outside_limits(change, panel, keys.token + key, n):
         return
     k, v = keys.k + (key - keys.first) * keys.k_row, keys.v + (key - keys.first) * keys.v_row
     lane, n_lanes, factors, totals = panel.lane, panel.n_lanes, room.between + 2 * ROW, panel.sums + panel.width * ROW
@@ -291,7 +291,7 @@ def _access_of(block, rows):
 @register_jitable
 def is_skipped(change, block, key_token, n_keys):
     """Return whether an array, or a low bias, hides all of these keys from a block."""
-    return array_hides_all(change, block, key_token, n_keys) or is_low(change, block, key_token, n_keys)
+    return array_hides_all(change, block, key_token, n_keys) or bias_hides_all(change, block, key_token, n_keys)
 
 
 @inlined

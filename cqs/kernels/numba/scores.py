@@ -46,7 +46,7 @@ class Change(NamedTuple):
     band_keys: int = 0
     n_sinks: int = 0
     low: float = nan  # the loops leave out tiles whose largest bias is at most this; see `compiled.low_bias`
-    high: float = nan  # or more than this
+    high: float = nan  # or more than this, since they have computed these already
 
 
 class Changes(NamedTuple):
