@@ -16,6 +16,7 @@ from cpu import interleaved, save, started
 
 import cqs
 from cqs.scores import ALiBi
+from cqs.verify import verify_rows
 
 HEADS, WIDTH, ROUNDS = 8, 64, 3
 
@@ -51,7 +52,7 @@ def contestants(N: int, bias: np.ndarray | ALiBi) -> dict[str, Callable[[], Any]
         options = {"bias": given, "is_causal": is_alibi}
         calls[name] = partial(cqs.attention, q, k, v, return_lse=True, **options)
         out, lse = calls[name]()
-        assert cqs.verify(out, q, k, v, **options).passed
+        assert verify_rows(out, q, k, v, **options).passed
         calls[f"{name}, backward"] = partial(cqs.attention_backward, q, q, k, v, out, lse, **options)
     if not is_alibi:
         tensors = map(torch.from_numpy, (q, k, v, bias))
