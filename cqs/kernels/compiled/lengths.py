@@ -17,7 +17,7 @@ _WITH_ERRORS = as_real(1 + 2.0**-6)  # of lengths and products
 
 
 @linked(REAL(ROWS_TYPE))
-def max_length(rows):
+def _max_length(rows):
     """Return at least the length of the longest of some `Rows`. NaN if one is not finite, or products may not be."""
     address, row_bytes, item_bytes, kind, width, n_rows = rows
     most = _ZERO
@@ -37,26 +37,26 @@ def max_length(rows):
 
 @linked(REAL(int64[:, ::1], *[int64] * 6))
 def max_query_length(queries, shifts, batch, head, first_row, n_rows, n_lanes):
-    """Return `max_length` for the lanes of a block; see `copy_queries`."""
+    """Return `_max_length` for the lanes of a block; see `copy_queries`."""
     most = _ZERO
     for h in range(head, head + n_lanes // n_rows):
         for row in range(first_row, first_row + n_rows):
-            most = np.maximum(most, max_length(locate_query(queries, shifts, batch, h, row)))
+            most = np.maximum(most, _max_length(locate_query(queries, shifts, batch, h, row)))
     return most
 
 
 @linked(REAL(CHANGE_TYPE, REAL, int64[:, :, :, ::1], int64, int64, int64[:, ::1], boolean))
 def reach_of(change, query_length, chunks, batch, head, runs, has_values):
-    """Return by how much scores with the keys of some runs exceed their bias at most; NaN if `max_length` gives that.
+    """Return by how much scores with the keys of some runs exceed their bias at most; NaN if `_max_length` gives that.
 
     `query_length` includes the factor of the queries.
     """
     most = _ZERO
     for p in range(len(runs)):
         keys, values = locate(chunks, batch, runs[p, 0], head, runs[p, 1], runs[p, 2])
-        if has_values and np.isnan(max_length(values)):
+        if has_values and np.isnan(_max_length(values)):
             return _NAN
-        most = np.maximum(most, max_length(keys))
+        most = np.maximum(most, _max_length(keys))
     reach = abs(query_length) * most * change.factor * _WITH_ERRORS
     if not np.isfinite(reach):
         return _NAN
