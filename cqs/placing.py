@@ -14,7 +14,7 @@ from cqs.backend.choosing import chosen_devices, numbered
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
 from cqs.errors import BudgetError, OptionError
 from cqs.kernels import Request, choose_kernel
-from cqs.kernels.numpy_threads import is_blasable
+from cqs.kernels.contiguous import is_blasable
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Setting
 from cqs.sources import ArrayInput, Input, InputSource, Target, cached_bytes, like_of

@@ -19,6 +19,7 @@ from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_i
 from cqs.backend.workspace import Workspace
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.blocks import column_blocks, in_chunks, row_blocks, shape_of_call, split_scale
+from cqs.kernels.contiguous import concatenated, is_blasable
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.hidden import hide
 from cqs.kernels.numpy_unit import UnitBuffers, attend_unit
@@ -34,7 +35,7 @@ from cqs.schedule.stacks import Stack, is_short, matrices_of, query_heads, stack
 from cqs.schedule.task import even_cuts, head_in_problem
 from cqs.types import Booleans, Floats
 
-__all__ = ["Call", "Unit", "attend", "attend_stacks", "can_stack", "is_blasable"]
+__all__ = ["Call", "Unit", "attend", "attend_stacks", "can_stack"]
 
 _MOST_KEPT = 512  # blocks of columns that are cached
 
@@ -288,8 +289,7 @@ class _UnitKeys:
         n_columns = sum(part.shape[-2] for part in parts)
         largest = self.call.largest
         most = largest.entries * largest.kv_heads * max(largest.columns, n_columns) * width
-        gathered = self.work.buffer(name, (*lead, n_columns, width), self.call.dtype, most)
-        return np.concatenate(parts, axis=-2, out=gathered, casting="unsafe")
+        return concatenated(parts, self.work.buffer(name, (*lead, n_columns, width), self.call.dtype, most))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -328,10 +328,3 @@ class _BlockLoader:
         """Return which scores of the n-th block are visible, `(*, g, r t, columns)`."""
         block, (*batch, g, r, t, _) = self.region.visible(self.rows, self.blocks[n]), self.q.shape
         return np.broadcast_to(block, (*batch, g * r, t, block.shape[-1])).reshape(*batch, g, r * t, -1)
-
-
-def is_blasable(matrices: Floats) -> bool:
-    """Whether `matmul` passes matrices `(*, rows, width)` to BLAS without a copy: their rows are contiguous."""
-    size, row = matrices.itemsize, matrices.strides[-2]
-    is_row = row % size == 0 and matrices.shape[-1] * size <= row < size << 31  # BLAS counts in 32 bits
-    return matrices.flags.aligned and matrices.strides[-1] == size and is_row

@@ -7,8 +7,8 @@ import numpy as np
 from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.workspace import Workspace
 from cqs.kernels.blocks import sparse_rows
+from cqs.kernels.contiguous import concatenated, is_blasable
 from cqs.kernels.hidden import Hidden, hide
-from cqs.kernels.numpy_threads import is_blasable
 from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import are_finite, weighted_sum
 from cqs.schedule.task import even_cuts
@@ -68,7 +68,7 @@ class Blocks:
         """Return matrices in a dtype. NumPy's get contiguous rows: in other layouts, products round differently."""
         if not self._is_numpy:
             return self._xp.astype(x, dtype, copy=False)
-        return x if x.dtype == dtype and is_blasable(x) else x.astype(dtype, order="C")
+        return x if x.dtype == dtype and is_blasable(x) else concatenated([x], np.empty(x.shape, dtype))
 
     def joined(self, name: str, arrays: Sequence[Array], places: Sequence[tuple[int, range]], dtype: DType) -> Array:
         """Concatenate rows of arrays and convert them to a dtype.
@@ -81,7 +81,7 @@ class Blocks:
         if not self._is_numpy:
             return concat_rows(self._xp, [self._xp.astype(part, dtype, copy=False) for part in parts])
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
-        return np.concatenate(parts, axis=-2, out=self._space.buffer(name, shape, np.dtype(dtype)))
+        return concatenated(parts, self._space.buffer(name, shape, np.dtype(dtype)))
 
     def weights(
         self, scores: Array, lse: Array, region: Region, rows: range, pieces: Sequence[range]
