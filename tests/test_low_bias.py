@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
+from cqs.backend import workspace
 from cqs.engines import LocalEngine
 from cqs.kernels import Region
 from cqs.kernels.numba.modules import compiled
@@ -214,3 +215,21 @@ def test_far_tiles_are_put_off_and_then_left_out(bias: str, low_tiles: list[int]
     second = low_bias.limit_by_levels(first, block, levels.ctypes.data, np.float32(20))
     for change in first, second:
         assert [n for n in range(9) if low_bias.bias_hides_all(change, block, 96 * n, 96)] == low_tiles
+
+
+@pytest.mark.parametrize("name", ["attention", "attention_backward", "attention_map"])
+@pytest.mark.parametrize(("low", "is_copied"), [(-1e4, False), (-1, True)])
+def test_keys_that_are_left_out_reach_no_buffer(name: str, low: float, is_copied: bool, monkeypatch) -> None:
+    (dout, q, k, v), bias, mark = inputs("float64"), additive(np.arange(S)[None] < 200, low), 1.2345  # without AMX
+    k[:, 800:], buffers, allocate = mark, [], workspace._aligned
+    out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
+
+    def noted(size: int, dtype: np.dtype) -> np.ndarray:
+        buffers.append(buffer := allocate(size, dtype))
+        buffer[...] = 0
+        return buffer
+
+    monkeypatch.setattr(workspace, "_aligned", noted)
+    arrays = {"attention": (q, k, v), "attention_backward": (dout, q, k, v, out, lse), "attention_map": (q, k, lse)}
+    getattr(cqs, name)(*arrays[name], bias=bias)
+    assert any(mark in buffer for buffer in buffers) == is_copied

@@ -111,18 +111,20 @@ def test_nothing_is_read_outside_of_a_mask_or_a_bias(S: int) -> None:
         numbers = memory[page:-page].view(dtype)
         numbers[:] = rng.integers(2, size=len(numbers))
         for part in (numbers[: 9 * S], numbers[-9 * S :]):
-            check(*inputs(9, S), **{name: part.reshape(9, S)})
+            for matrix in part.reshape(9, S), part[::-1].reshape(9, S), part.reshape(S, 9).T, part.reshape(9, S).T:
+                check(*inputs(*matrix.shape), **{name: matrix})
 
 
 def is_read(array: np.ndarray, n_heads: int = 1, **fields) -> bool:
-    region = replace(Region.whole(*array.shape[-2:], Dense(array)), **fields)
+    region = replace(
+        Region.whole(*array.shape[-2:], Dense(array).bind((), (1, *array.shape)[-3], *array.shape[-2:])), **fields
+    )
     return without_array(region, n_heads)[1] is not None
 
 
 def test_arrays_are_not_read_if_addresses_would_be_wrong() -> None:
     seen = np.tri(50, dtype=bool)
-    assert is_read(seen)
-    assert not any(map(is_read, [seen.T, seen[:, ::-1], seen[:, ::2]]))
+    assert all(map(is_read, [seen, seen.T, seen[:, ::-1], seen[:, ::2]]))
     assert not is_read(seen, queries=(range(51),))
     assert not is_read(seen, keys=(range(40, 51), range(9)))
 
@@ -137,5 +139,7 @@ def test_tables_are_made_if_many_heads_share_an_array_of_full_and_empty_tiles() 
     assert not is_read(triangle, 32)
     assert not is_read(np.kron(np.random.default_rng(0).random((32, 32)) < 0.5, np.ones((64, 64), bool)), 32)
     assert is_read(triangle, 4)
+    assert is_read(triangle.T, 4)
+    assert not is_read(triangle[:, ::-1], 4)
     assert is_read(np.stack([triangle] * 8), 32)
     assert is_read(triangle & (np.arange(2048) % 2 == 0), 32)

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
-from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
+from cqs.broadcasting import Storage, broadcasts, index_before_broadcast, repeats_along, storage_of, unexpanded
 from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
@@ -47,6 +47,7 @@ class Dense(EvaluatedMask):
 
     array: npt.NDArray[np.bool_]
     _head_step: int = field(init=False, repr=False)
+    _storage: Storage = field(init=False, repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._renew()
@@ -62,6 +63,7 @@ class Dense(EvaluatedMask):
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
         object.__setattr__(self, "array", booleans_of("mask", self.array, "(..., queries, keys)", remedy))
         object.__setattr__(self, "_head_step", 1)
+        object.__setattr__(self, "_storage", Storage.PLAIN)
 
     @property
     def arrays(self) -> tuple[Booleans, ...]:
@@ -78,9 +80,16 @@ class Dense(EvaluatedMask):
         """As `Blocks.head_step`, as far as `bind` has found out."""
         return self._head_step
 
+    @property
+    def storage(self) -> Storage:
+        """How `bind` found the array. Its copy in another process has other strides, but must be computed alike."""
+        return self._storage
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
-        return Dense(self.array[index_before_broadcast(index, self.lead)])
+        of_head = Dense(self.array[index_before_broadcast(index, self.lead)])
+        object.__setattr__(of_head, "_storage", self._storage)
+        return of_head
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last two axes to T and S, without a copy. Raise a `ShapeError` if the shape does not broadcast.
@@ -103,6 +112,7 @@ class Dense(EvaluatedMask):
         head_step = repeats_along(own, -3) if own.shape[-2] <= _FEW_ROWS or own.shape[-3:-2] == (1,) else 1
         bound = Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)))
         object.__setattr__(bound, "_head_step", head_step)
+        object.__setattr__(bound, "_storage", storage_of(own))
         return bound
 
     def classify(self, rows: range, cols: range) -> Coverage:

@@ -4,12 +4,12 @@ from typing import NamedTuple
 
 from numba import boolean, int64, types, void
 
-from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import TILE_KEYS
 
 from .backward_bias import BiasSums, add_to_bias, add_to_diagonals
 from .decorators import compiled, inlined, linked
 from .dots import SCORE_ROW, score_few
+from .fields import replacing
 from .functions import tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part, tokens_of
 from .low_bias import is_outside_limits
@@ -25,6 +25,7 @@ from .vectors import LANES, VECTOR_BYTES, load, spread, store
 __all__ = ["PANEL_TYPE", "BackwardPanel", "add_pairs"]
 
 _ZERO, _ONE = as_real(0), as_real(1)
+_with_scaling = replacing("factor", "cap")
 
 
 class BackwardPanel(NamedTuple):
@@ -134,11 +135,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     row, value_row = padded(panel.depth) * ITEM, padded(panel.value_depth) * ITEM
     dtile, slopes, is_bent = tile + TILE_KEYS * ROW, tile + 2 * TILE_KEYS * ROW, change.cap != _ZERO
     # the remaining changes, for scores that are already scaled and capped
-    rest_of_change = Change(
-        True, _ONE if is_bent else change.factor, _ZERO, change.slope, change.offset, change.bias, change.bias_row,
-        change.bias_item, change.bias_kind, change.state, change.first_hash, change.end_hash, 0, 0, 0, 0, 0, 0, 0,
-        change.low, change.high,
-    )  # fmt: skip
+    rest_of_change = _with_scaling(change, (_ONE if is_bent else change.factor, _ZERO))
     seen = seen_by_lanes(keys, n_rows, lane, n_lanes, between)
     for first in range(keys.first, end, TILE_KEYS):
         key, n = seen_part(seen, first, min(first + TILE_KEYS, end))

@@ -12,12 +12,13 @@ from numba.extending import intrinsic, register_jitable
 from cqs.schedule.block_sizes import LINE_BYTES, TILE_KEYS
 
 from .decorators import linked
-from .mask_array import BITS, WORD_ITEMS, next_in_band, shown_word, word_of
+from .mask_array import WORD_ITEMS, next_in_band, shown_word
 from .number import ITEM, OWN_KIND, as_real
 from .prefetching import prefetch
 from .reading import ROWS_TYPE, TOKEN_BYTES, copy_row, nth, pitch, read, write
 from .scores import CHANGE_TYPE
 from .vectors import LANES, VECTOR_BYTES, load, store
+from .words import BITS, word_of
 
 __all__ = ["NOT_LISTED", "gathered", "list_keys", "scatter"]
 
@@ -38,7 +39,7 @@ def _seen_word(change, query, key_token, hidden, first, n_keys):
     """Return bits for up to 32 keys from number `first` on, which are set if neither array nor flags hide them."""
     end = min(first + BITS, n_keys)
     word = shown_word(change, query, key_token, first, end) if change.mask != 0 else (1 << (end - first)) - 1
-    return word & ~word_of(hidden, first, end) if hidden != 0 else word
+    return word & ~word_of(hidden, 1, first, end) if hidden != 0 else word
 
 
 @linked(types.UniTuple(int64, 2)(CHANGE_TYPE, *[int64] * 7, boolean, int64))

@@ -18,10 +18,10 @@ import numpy as np
 from numba import int64, types
 from numba.extending import register_jitable
 
-from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LINE_BYTES, TILE_KEYS
 
 from .decorators import linked, of_vectors
+from .fields import replacing
 from .functions import UNDERFLOW
 from .number import ITEM, LIMITS, REAL, as_real
 from .prefetching import prefetch
@@ -37,7 +37,7 @@ _ROUNDING = as_real(2.0**-16)  # relative; far more than the errors of adding a 
 _GAP_START, _GAP_END = as_real(-5000), as_real(-9000)  # models mask by -10,000 or less, and may add a position bias
 _LANES_OF_REACH = 24  # finding the reach of a key takes at most as long as computing it for this many lanes
 
-assert Change._fields[-2:] == ("low", "high"), "see `_with_limits`"
+_with_limits = replacing("low", "high")
 
 
 @of_vectors
@@ -99,11 +99,6 @@ def _highest_of(change, lanes, lane, key_token, n_keys, enough):
     tokens, n_rows, n = lanes.tokens, lanes.n_rows, lanes.n_lanes
     last = _highest(change, tokens, n_rows, lane + n - 1, 1, key_token, n_keys, as_real(enough))
     return last if last > enough else _highest(change, tokens, n_rows, lane, n, key_token, n_keys, as_real(enough))
-
-
-@register_jitable
-def _with_limits(change, low, high):
-    return Change(*(change[:-2] + (np.float64(low), np.float64(high))))  # noqa: RUF005 (Numba takes one star)
 
 
 @register_jitable
@@ -204,10 +199,10 @@ def put_off_low_tiles(change, block, runs, flags):
         limit = _far_below(min(first.highest, last.highest), _ZERO)
     first, last = _sample(change, block, runs, limit)
     may_reorder = is_alibi or (_look_masked(first) and _look_masked(last))
-    return _with_limits(change, limit, _NAN) if may_reorder and _saves_time(block, first, last) else change
+    return _with_limits(change, (limit, _NAN)) if may_reorder and _saves_time(block, first, last) else change
 
 
 @register_jitable
 def limit_by_levels(change, block, levels, reach):
     """Return a `Change` for the tiles that may have weights; if `change` has put off some, only among these."""
-    return _with_limits(change, _far_below(_lowest_level(levels, block.n_lanes, block.n_wide), reach), change.low)
+    return _with_limits(change, (_far_below(_lowest_level(levels, block.n_lanes, block.n_wide), reach), change.low))

@@ -9,10 +9,9 @@ In a union with a window or sinks, their keys are added to the bits; see `cqs.ke
 from typing import NamedTuple
 
 import numpy as np
-from llvmlite import ir
-from numba import boolean, int64, types, void
+from numba import int64, types, void
 from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
-from numba.extending import intrinsic, register_jitable
+from numba.extending import register_jitable
 
 from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
@@ -20,22 +19,12 @@ from .decorators import linked
 from .number import ITEM, as_real
 from .reading import ROW, TOKEN_BYTES, padded, read, write
 from .scores import CHANGE_TYPE
-from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, pointer, spread, store
+from .vectors import LANES, VECTOR_BYTES, load, spread, store
+from .words import BITS, WORD_BYTES, Columns, are_false, is_read_by_columns, read_columns, where_set, word_of
 
-__all__ = [
-    "BITS",
-    "WORD_ITEMS",
-    "Shown",
-    "array_hides_all",
-    "hide_by_array",
-    "next_in_band",
-    "shown_by_array",
-    "shown_word",
-    "word_of",
-]
+__all__ = ["WORD_ITEMS", "Shown", "array_hides_all", "hide_by_array", "next_in_band", "shown_by_array", "shown_word"]
 
-BITS, _WORD_BYTES = 32, 4
-_WORD, _WORD_ROW = ir.IntType(BITS), PANEL * _WORD_BYTES
+_WORD_ROW = PANEL * WORD_BYTES
 WORD_ITEMS = -(-TILE_KEYS // BITS) * _WORD_ROW // ITEM  # size of the buffer for the words of a tile, in numbers
 _NOTHING = as_real(-np.inf)
 
@@ -51,28 +40,9 @@ class Shown(NamedTuple):
 _SHOWN_TYPE = types.NamedUniTuple(int64, len(Shown._fields), Shown)
 
 
-@intrinsic
-def _load_word(typing, address):
-    """Return 32 consecutive booleans as bits, the first as the lowest."""
-
-    def generate(_, builder, __, args):
-        kind = ir.VectorType(ir.IntType(8), BITS)
-        booleans = builder.load(pointer(builder, args[0], kind), align=1)
-        bits = builder.icmp_unsigned("!=", booleans, ir.Constant(kind, None))
-        return builder.zext(builder.bitcast(bits, _WORD), args[0].type)
-
-    return int64(int64), generate
-
-
 @register_jitable
-def word_of(row, first, end):
-    """Return up to 32 booleans of a row as bits. Nothing is read before the row, or from `end` on."""
-    if end >= BITS:
-        return _load_word(row + end - BITS) >> (first + BITS - end)
-    word = 0
-    for i in range(end):
-        word |= np.int64(read(row + i, np.uint8(0)) != 0) << i
-    return word
+def _columns(change, key_token, n_keys):
+    return Columns(change.mask + key_token * change.mask_item, change.mask_row, change.mask_item, n_keys)
 
 
 @register_jitable(forceinline=True)
@@ -82,14 +52,20 @@ def _bits_before(end, n):
 
 
 @register_jitable(forceinline=True)
+def _word_of_rules(change, query, key_token, n_keys):
+    """Return which of up to 32 keys the band and the sinks show to a query."""
+    if change.band_keys == 0 and change.n_sinks == 0:
+        return 0
+    start = query + change.band_start - key_token
+    in_band = _bits_before(start + change.band_keys, n_keys) & ~_bits_before(start, n_keys)
+    return in_band | _bits_before(change.n_sinks - key_token, n_keys)
+
+
+@register_jitable(forceinline=True)
 def shown_word(change, query, key_token, first, end):
-    """Return the `word_of` a query's row, which begins with `key_token`, with the keys of the band and the sinks."""
-    word = word_of(change.mask + query * change.mask_row + key_token, first, end)
-    if change.band_keys != 0 or change.n_sinks != 0:
-        start, n = query + change.band_start - key_token - first, end - first
-        word |= _bits_before(start + change.band_keys, n) & ~_bits_before(start, n)
-        word |= _bits_before(change.n_sinks - key_token - first, n)
-    return word
+    """Return the `word_of` a query's row, counted from `key_token`, with the keys of the band and the sinks."""
+    word = word_of(change.mask + query * change.mask_row, change.mask_item, key_token + first, key_token + end)
+    return word | _word_of_rules(change, query, key_token + first, end - first)
 
 
 @register_jitable
@@ -102,17 +78,6 @@ def next_in_band(change, tokens, n_rows, key_token, end):
     return end
 
 
-@linked(boolean(*[int64] * 5))
-def _are_false(array, row_bytes, n_keys, tokens, n_rows):
-    for row in range(n_rows - 1, -1, -1):  # later queries usually see more
-        booleans, some = array + read(tokens + row * TOKEN_BYTES, np.int64(0)) * row_bytes, 0
-        for first in range(0, n_keys - BITS, BITS):
-            some |= _load_word(booleans + first)
-        if some | word_of(booleans, max(n_keys - BITS, 0), n_keys) != 0:
-            return False
-    return True
-
-
 @register_jitable
 def array_hides_all(change, block, key_token, n_keys):
     """Return whether the array of a `Change` hides all of these keys from a block. They need not be copied then."""
@@ -121,7 +86,7 @@ def array_hides_all(change, block, key_token, n_keys):
         return False
     if next_in_band(change, block.tokens, block.n_rows, key_token, end) < end:
         return False
-    return _are_false(change.mask + key_token, change.mask_row, n_keys, block.tokens, block.n_rows)
+    return are_false(_columns(change, key_token, n_keys), block.tokens, block.n_rows)
 
 
 @linked(_SHOWN_TYPE(CHANGE_TYPE, *[int64] * 7))
@@ -129,13 +94,20 @@ def _read_words(change, key_token, n_keys, tokens, n_rows, lane, n_lanes, words)
     least, most, is_mixed = TILE_KEYS, -1, False
     for first in range(0, n_keys, BITS):  # the outer loop, so that more rows wait for memory at the same time
         end, row, of_lanes = min(first + BITS, n_keys), lane % n_rows, words + first // BITS * _WORD_ROW
-        some, every = 0, -1
+        some, every, columns = 0, -1, _columns(change, key_token + first, end - first)
+        is_read = is_read_by_columns(columns, n_rows)
+        if is_read:
+            read_columns(columns, tokens, n_rows, lane, n_lanes, of_lanes)
         for j in range(n_lanes):
-            word = shown_word(change, read(tokens + row * TOKEN_BYTES, np.int64(0)), key_token, first, end)
-            write(np.uint32(word), of_lanes + j * _WORD_BYTES)
+            query, place = read(tokens + row * TOKEN_BYTES, np.int64(0)), of_lanes + j * WORD_BYTES
+            if is_read:
+                word = read(place, np.uint32(0)) | _word_of_rules(change, query, key_token + first, end - first)
+            else:
+                word = shown_word(change, query, key_token, first, end)
+            write(np.uint32(word), place)
             some, every, row = some | word, every & word, row + 1 if row + 1 < n_rows else 0
         for j in range(n_lanes, padded(n_lanes)):
-            write(np.uint32(0), of_lanes + j * _WORD_BYTES)
+            write(np.uint32(0), of_lanes + j * WORD_BYTES)
         is_mixed |= every != (1 << (end - first)) - 1
         if some != 0:
             least, most = min(least, first + trailing_zeros(some)), first + 63 - leading_zeros(some)
@@ -153,20 +125,6 @@ def shown_by_array(change, panel, keys, first, n_keys, words):
     return _read_words(change, keys.token + first, n_keys, panel.tokens, panel.n_rows, panel.lane, panel.n_lanes, words)
 
 
-@intrinsic
-def _where_set(typing, words, bit, this, that):
-    """Return `this` in lanes whose word, one of `LANES` consecutive ones, has a bit set, and `that` in the others."""
-
-    def generate(_, builder, __, args):
-        kind = ir.VectorType(_WORD, LANES)
-        zeros, one = ir.Constant(kind, None), builder.shl(_WORD(1), builder.trunc(args[1], _WORD))
-        ones = builder.shuffle_vector(builder.insert_element(zeros, one, _WORD(0)), zeros, zeros)
-        bits = builder.and_(builder.load(pointer(builder, args[0], kind), align=1), ones)
-        return builder.select(builder.icmp_unsigned("!=", bits, zeros), args[2], args[3])
-
-    return VECTOR_TYPE(int64, int64, VECTOR_TYPE, VECTOR_TYPE), generate
-
-
 @linked(void(int64, _SHOWN_TYPE, int64))
 def hide_by_array(tile, shown, n_lanes):
     """Set hidden scores to -inf, in a tile that begins with the first key of `shown`."""
@@ -174,6 +132,6 @@ def hide_by_array(tile, shown, n_lanes):
         word, bit = divmod(shown.first + i, BITS)
         for n in range(PANEL // LANES):  # a constant, so that the loop is unrolled
             if n * LANES < n_lanes:
-                words = shown.words + word * _WORD_ROW + n * LANES * _WORD_BYTES
+                words = shown.words + word * _WORD_ROW + n * LANES * WORD_BYTES
                 place = tile + i * ROW + n * VECTOR_BYTES
-                store(_where_set(words, bit, load(place), spread(_NOTHING)), place)
+                store(where_set(words, bit, load(place), spread(_NOTHING)), place)

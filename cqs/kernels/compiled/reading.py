@@ -222,15 +222,14 @@ def span_of(rows):
     return rows.address, rows.n * rows.row_bytes if is_contiguous(rows) else 0
 
 
-@linked(void(ROWS_TYPE, int64, int64, int64))
-def copy_any(rows, target, target_row, target_width):
-    """Do what `copy_row` does, for `Rows` of any strides. A transposed array is read along its columns."""
+@register_jitable
+def _copy_by_columns(rows, target, target_row, target_width):
+    """Do what `copy_any` does in squares of `LANES` rows, of which at least one must fit."""
     address, row_bytes, item_bytes, kind, width, n_rows = rows
-    is_transposed = 0 < row_bytes < abs(item_bytes) and min(width, n_rows) >= LANES
-    n_copied = 0 if is_transposed else width
-    for i in range(0 if is_transposed and width == target_width else n_rows):
-        copy_row(address + i * row_bytes, item_bytes, kind, n_copied, _ONE, target + i * target_row, target_width)
-    for first_column in range(n_copied, width, LANES):
+    for i in range(n_rows):
+        for d in range(width, target_width):
+            write(_ZERO, target + i * target_row + d * ITEM)
+    for first_column in range(0, width, LANES):
         for first_row in range(0, n_rows, LANES):
             d, i = min(first_column, width - LANES), min(first_row, n_rows - LANES)  # the last squares may overlap
             corner, square = address + i * row_bytes + d * item_bytes, target + i * target_row + d * ITEM
@@ -239,6 +238,17 @@ def copy_any(rows, target, target_row, target_width):
                 prefetch(column + n_rows * row_bytes)  # for the next call
                 store(load_any(column, row_bytes, kind), square + n * target_row)
             transpose(square, target_row, square, target_row)
+
+
+@linked(void(ROWS_TYPE, int64, int64, int64))
+def copy_any(rows, target, target_row, target_width):
+    """Do what `copy_row` does, for `Rows` of any strides. A transposed array is read along its columns."""
+    address, row_bytes, item_bytes, kind, width, n_rows = rows
+    if 0 < row_bytes < abs(item_bytes) and min(width, n_rows) >= LANES:
+        _copy_by_columns(rows, target, target_row, target_width)
+        return
+    for i in range(n_rows):
+        copy_row(address + i * row_bytes, item_bytes, kind, width, _ONE, target + i * target_row, target_width)
 
 
 @linked(types.UniTuple(int64, 3)(ROWS_TYPE, int64, int64, int64))

@@ -7,6 +7,7 @@ from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LINE_BYTES, PANEL, TILE_KEYS
 
 from .decorators import inlined, linked
+from .fields import replacing
 from .functions import tanh
 from .hashing import hide_at_random
 from .number import ITEM, OWN_KIND, REAL, as_real
@@ -21,9 +22,10 @@ _KEYS_BYTES, _ADDRESS_BYTES = TILE_KEYS * ITEM, 8
 CHANGE_ITEMS = PANEL * (_ADDRESS_BYTES + _KEYS_BYTES) // ITEM  # size of the buffer of `change_scores`, in numbers
 
 
-_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 15, float64, float64)
+_FIELDS = (boolean, REAL, REAL, REAL, *[int64] * 16, float64, float64)
 CHANGE_TYPE = types.NamedTuple(_FIELDS, Change)
 PLAIN_CHANGE_TYPE = types.Tuple(_FIELDS)  # for calls from Python: Numba finds out its type faster
+_of_head = replacing("bias", "state", "offset", "mask", "band_start", "slope", "slopes")
 
 
 @inlined
@@ -32,12 +34,8 @@ def change_of_head(change, of_heads, slopes, head):
     if len(of_heads) == 0:
         return change
     slope, of_slopes = (slopes[head], address_of(slopes) + head * ITEM) if len(slopes) > 0 else (_ZERO, 0)
-    return Change(
-        change.is_made, change.factor, change.cap, slope, of_heads[head, 2], of_heads[head, 0],
-        change.bias_row, change.bias_item, change.bias_kind, of_heads[head, 1], change.first_hash, change.end_hash,
-        change.bias_head, of_slopes, of_heads[head, 3], change.mask_row, of_heads[head, 4], change.band_keys,
-        change.n_sinks, change.low, change.high,
-    )  # fmt: skip
+    own = of_heads[head]
+    return _of_head(change, (own[0], own[1], own[2], own[3], own[4], slope, of_slopes))
 
 
 @linked(void(int64, int64, int64, REAL, REAL))

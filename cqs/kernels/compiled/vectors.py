@@ -37,6 +37,7 @@ __all__ = [
     "largest_of",
     "load",
     "load_any",
+    "load_strided",
     "load_vector",
     "pointer",
     "rounded_product",
@@ -232,13 +233,13 @@ def load_vector(builder, address, kind):
     return _converted(builder, builder.load(pointer(builder, address, _bits_of(kind)), align=1), kind)
 
 
-def _load_strided(builder, address, stride, kind):
-    """Do what `load_vector` does, for numbers that are `stride` bytes apart."""
-    bits = ir.Constant(_bits_of(kind), ir.Undefined)
-    for n in range(LANES):
-        number = builder.load(pointer(builder, address, bits.type.element), align=1)
-        bits, address = builder.insert_element(bits, number, ir.IntType(32)(n)), builder.add(address, stride)
-    return _converted(builder, bits, kind)
+def load_strided(builder, address, stride, vector_type):
+    """Load a vector of any type, whose elements are `stride` bytes apart."""
+    vector = ir.Constant(vector_type, ir.Undefined)
+    for n in range(vector_type.count):
+        element = builder.load(pointer(builder, address, vector_type.element), align=1)
+        vector, address = builder.insert_element(vector, element, ir.IntType(32)(n)), builder.add(address, stride)
+    return vector
 
 
 def _bits_of(kind):
@@ -280,7 +281,8 @@ def load_any(typing, address, stride, kind):
                 with adjacent:
                     builder.store(load_vector(builder, address, code), vector)
                 with strided:
-                    builder.store(_load_strided(builder, address, stride, code), vector)
+                    bits = load_strided(builder, address, stride, _bits_of(code))
+                    builder.store(_converted(builder, bits, code), vector)
         return builder.load(vector)
 
     return VECTOR_TYPE(int64, int64, int64), generate

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from cqs.broadcasting import Storage
 from cqs.kernels.numba.masks import parts_of
 from cqs.kernels.region import Region
 from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Or, Sinks, SlidingWindow
@@ -29,6 +30,7 @@ class MaskArray(NamedTuple):
     """The union of an array, a band and sinks. The band shows query i `band_keys` keys from `i + band_start` on."""
 
     booleans: Booleans  # `(..., T, S)`
+    storage: Storage  # see `Dense.storage`
     band_starts: Integers = np.zeros((), np.int64)  # contiguous; broadcasts to `(*B, H)`
     band_keys: int = 0
     n_sinks: int = 0
@@ -66,7 +68,7 @@ def _split(mask: Mask) -> tuple[MaskArray, Mask] | None:
     `array & causal | window` is `(array | window) & (causal | window)`.
     """
     if not isinstance(mask, Or):
-        return (MaskArray(mask.array), NoMask()) if type(mask) is Dense else None
+        return (MaskArray(mask.array, mask.storage), NoMask()) if type(mask) is Dense else None
     sinks = [part for part in mask.parts() if type(part) is Sinks]
     bands = [part for part in mask.parts() if type(part) is SlidingWindow or type(part) is Causal]
     others = [part for part in mask.parts() if type(part) not in (Sinks, SlidingWindow, Causal)]
@@ -75,7 +77,7 @@ def _split(mask: Mask) -> tuple[MaskArray, Mask] | None:
     dense, *rules = sorted(parts_of(others[0]), key=lambda part: part.has_edges)
     if type(dense) is not Dense or not all(rule.has_edges for rule in rules):
         return None
-    array = MaskArray(dense.array, n_sinks=max((part.n for part in sinks), default=0))
+    array = MaskArray(dense.array, dense.storage, n_sinks=max((part.n for part in sinks), default=0))
     for band in bands:
         left, right = (band.left, band.right) if isinstance(band, SlidingWindow) else (2 * FARTHEST, 0)
         starts = np.reshape(np.array(band.offset, np.int64) - left, band.lead)
@@ -84,10 +86,10 @@ def _split(mask: Mask) -> tuple[MaskArray, Mask] | None:
 
 
 def _is_readable(array: Booleans, region: Region) -> bool:
-    """Return whether keys are adjacent in an array, and it has all tokens. The loops read by address."""
+    """Return whether an array has a boolean for each key, and all tokens. The loops read by address."""
     T, S = array.shape[-2:]
     has_tokens = all(run.stop <= T for run in region.queries) and region.key_hull.stop <= S
-    return array.strides[-1] == 1 and array.size > 0 and has_tokens
+    return array.strides[-1] != 0 and array.size > 0 and has_tokens
 
 
 def _is_worth_reading(array: MaskArray, region: Region, n_heads: int) -> bool:
@@ -104,7 +106,11 @@ def _is_worth_reading(array: MaskArray, region: Region, n_heads: int) -> bool:
     if not region.is_masked:
         return False
     n_sharing = n_heads // prod(mask.lead)
-    return is_short or (n_sharing - _TABLE_READINGS) * region.n_columns < _ROW_PAIRS or _is_irregular(mask, region)
+    if array.storage is Storage.STRIDED:  # each head would read each boolean by itself
+        are_few = n_sharing <= 1
+    else:
+        are_few = (n_sharing - _TABLE_READINGS) * region.n_columns < _ROW_PAIRS
+    return is_short or are_few or _is_irregular(mask, region)
 
 
 def _is_irregular(mask: Dense, region: Region) -> bool:

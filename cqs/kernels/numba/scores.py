@@ -41,7 +41,8 @@ class Change(NamedTuple):
     bias_head: int = 0  # stride between heads that are computed together, in bytes; 0 if they share a bias
     slopes: int = 0  # address of their ALiBi slopes; 0 if all have `slope`
     mask: int = 0  # address of a boolean array that hides pairs, for the first query and key; 0 for none
-    mask_row: int = 0  # its stride between queries in bytes; keys are adjacent
+    mask_row: int = 0  # its stride between queries in bytes
+    mask_item: int = 0  # and between keys
     band_start: int = 0  # what is shown whatever that array says; see `MaskArray`
     band_keys: int = 0
     n_sinks: int = 0
@@ -135,7 +136,8 @@ def changes_of(
         is_made = random is not None or scores.softcap is not None or scores.bias is not None
         first = first._replace(
             is_made=is_made, mask=array.booleans.__array_interface__["data"][0], mask_row=array.booleans.strides[-2],
-            band_start=int(array.band_starts.flat[0]), band_keys=array.band_keys, n_sinks=array.n_sinks,
+            mask_item=array.booleans.strides[-1], band_start=int(array.band_starts.flat[0]), band_keys=array.band_keys,
+            n_sinks=array.n_sinks,
         )  # fmt: skip
     if heads is None:
         return no_changes(factor.dtype)._replace(first=tuple(first), tokens=region.query_tokens)

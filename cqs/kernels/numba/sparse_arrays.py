@@ -6,7 +6,7 @@ from math import prod
 
 import numpy as np
 
-from cqs.broadcasting import index_before_broadcast
+from cqs.broadcasting import Storage, index_before_broadcast
 from cqs.kernels.numba.arrays import MaskArray
 from cqs.kernels.region import Region
 from cqs.masks.algebra import outline_of
@@ -32,6 +32,8 @@ def are_rows_better_alone(region: Region, array: MaskArray, n_heads: int, n_join
     """
     n_pairs = n_heads * region.n_rows * region.n_columns
     if array.is_of_keys or region.n_rows <= 1 or n_pairs < _FEW_PAIRS or region.n_columns <= FEW_KEYS_OF_A_ROW:
+        return False
+    if array.storage is Storage.TRANSPOSED:  # a row would read a cache line for each key
         return False
     of_key, saved = _KEY_COST + _PAIR_COST * n_joined, 0.0
     for n, (parts, weight) in enumerate(_samples(region, array), 1):
