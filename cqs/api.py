@@ -7,11 +7,11 @@ from contextlib import closing
 from typing import Literal, Never, TypeAlias, Unpack, overload
 
 from cqs.backend import Device
-from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.call import abandoned_on_error, prepare_call
 from cqs.engines import Engine
 from cqs.errors import DTypeError, refuse_unknown
 from cqs.events import Emit
+from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.progress import Progress, counting, reporting

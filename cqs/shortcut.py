@@ -15,9 +15,9 @@ import numpy as np
 
 from cqs.backend.arrays import plain_arithmetic, usual_threads
 from cqs.backend.dlpack import plain_views
-from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.backend.threads import borrowing_from
 from cqs.call import prepare_call
+from cqs.graphs import hidden_from_checkpoints
 from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
 from cqs.masks import Mask
 from cqs.masks.algebra import operands_of

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.backend.graphs import untraced
 from cqs.engines import LocalEngine
 from cqs.errors import BackendError, OptionError
-from cqs.masks import Causal, Documents, Predicate, Random, SlidingWindow
+from cqs.graphs import untraced
+from cqs.masks import Blocks, Causal, Dense, Documents, Predicate, Random, Ranges, SlidingWindow
 from cqs.scores import ALiBi, Relative
 
 torch = pytest.importorskip("torch")
@@ -58,7 +58,7 @@ def test_nothing_inside_is_traced_if_the_compiler_skips_the_call() -> None:
 def test_versions_of_pytorch_that_cannot_compile_do_not_matter(monkeypatch: pytest.MonkeyPatch) -> None:
     twice = untraced(lambda x: 2 * x)
     for old in (ModuleType("torch"), SimpleNamespace(compiler=SimpleNamespace())):
-        monkeypatch.setattr("cqs.backend.graphs._torch", old)
+        monkeypatch.setattr("cqs.graphs._torch", old)
         assert twice(3) == 6
 
 
@@ -310,3 +310,24 @@ def test_a_causal_mask_for_other_lengths_is_refused_when_compiled() -> None:
     mask, x = pytest.importorskip("torch.nn.attention.bias").causal_lower_right(7, 30), torch.randn(2, 30, 8)
     with pytest.raises(cqs.errors.ShapeError, match="be made for 30 queries and 30 keys"):
         torch.compile(lambda x: cqs.autograd.attention(x, x, x, mask=mask), backend="aot_eager")(x)
+
+
+MADE_OF_TENSORS: dict[str, Callable[[Any], Any]] = {
+    "rule and tensor": lambda n: Causal() & (n > 9)[None],
+    "tensor or rule": lambda n: (n > 9)[None] | SlidingWindow(2),
+    "complement": lambda n: ~Dense((n > 9)[None]),
+    "ranges": lambda n: Ranges(n, n + 3),
+    "blocks": lambda n: Blocks(n.reshape(4, 4) > 5, 4),
+    "segments": lambda n: Documents.from_segments((n > 12).cumsum(0)),
+}
+
+
+@pytest.mark.filterwarnings("error:Dynamo")
+@pytest.mark.parametrize("made", MADE_OF_TENSORS.values(), ids=MADE_OF_TENSORS)
+def test_a_compiled_function_may_make_its_mask_of_tensors(made: Callable[[Any], Any]) -> None:
+    def layer(x: Any, numbers: Any) -> Any:
+        return 2 * cqs.autograd.attention(x + 1, x, x, mask=made(numbers))
+
+    x, compiled = torch.randn(2, 16, 8), torch.compile(layer, backend="eager")
+    for numbers in torch.arange(16), torch.arange(16) * 7 % 16:
+        torch.testing.assert_close(compiled(x, numbers), layer(x, numbers))

@@ -12,7 +12,7 @@ ROOT = Path(cqs.__file__).parent
 
 # Lowest layer first. A name stands for a module of `cqs`, or for a package with all its modules.
 LAYERS = (
-    ("errors", "checks", "units", "types", "machine", "caching", "events", "broadcasting", "pickling"),
+    ("errors", "checks", "units", "types", "machine", "caching", "events", "broadcasting", "pickling", "graphs"),
     ("functions",),
     ("quorum",),
     ("textbook",),

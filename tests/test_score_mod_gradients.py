@@ -113,7 +113,7 @@ def test_functions_that_cannot_be_differentiated_are_refused() -> None:
         cqs.attention(q, k, v, score_mod=lambda s, b, h, i, j: s * learned[h])
     message = "`score_mod` must be a function that PyTorch can differentiate, got .*; write it for tensors, as in"
     with pytest.raises(OptionError, match=message):
-        attention(q, k, v, score_mod=lambda s, b, h, i, j: torch.from_numpy(np.tanh(s.numpy())))
+        attention(q.clone().requires_grad_(), k, v, score_mod=lambda s, b, h, i, j: torch.tensor(np.tanh(s.numpy())))
     arrays = [x.numpy() for x in (dout, q, k, v, dout)]
     with pytest.raises(OptionError, match=message):
         cqs.attention_backward(*arrays, np.zeros((H, T)), score_mod=lambda s, b, h, i, j: np.tanh(s))
@@ -206,3 +206,48 @@ def test_the_gradient_of_a_16_bit_table_keeps_its_digits(name: str, dtype: Any) 
     bias = torch.stack([LOOKUPS[name](table, h, n) for h in range(2) for n in torch.arange(9)]).view(2, 9)[:, buckets]
     ((q @ k.mT / 8**0.5 + bias).softmax(-1) @ v).backward(dout)
     assert (narrow.grad - table.grad).norm() <= 2 * torch.finfo(dtype).eps * table.grad.norm()
+
+
+@pytest.mark.parametrize(
+    "is_used",
+    [lambda b, h, q, k: (b, h) == (1, 2), lambda b, h, q, k: (q - k > 100).any()],
+    ids=["in one head of one entry", "for far keys"],
+)
+def test_a_frozen_model_refuses_a_trained_tensor_that_was_not_found(is_used: Callable[..., Any]) -> None:
+    (q, k, v, _), w = tensors(3), torch.zeros(S, requires_grad=True)
+
+    def patched(s: Any, *indices: Any) -> Any:
+        return s + w[indices[-1]] if is_used(*indices) else s
+
+    with pytest.raises(OptionError, match="would be lost"):
+        attention(q, k, v, score_mod=patched)
+    with torch.no_grad():
+        torch.testing.assert_close(attention(q, k, v, score_mod=patched), attention(q, k, v))
+
+
+def test_a_trained_tensor_is_found_if_it_is_assigned_to_a_part_of_another() -> None:
+    (q, k, v, dout), w = tensors(), torch.zeros(S - 1, dtype=torch.float64, requires_grad=True)
+
+    def padded(s: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        table = s.new_zeros(S)
+        table[1:] = w
+        return s + table[j]
+
+    outs = attention(q, k, v, score_mod=padded), attention(q, k, v, bias=torch.nn.functional.pad(w, (1, 0))[None])
+    torch.testing.assert_close(*(torch.autograd.grad(out, w, dout) for out in outs))
+
+
+@pytest.mark.filterwarnings("ignore:__array_wrap__")  # of PyTorch
+def test_a_table_of_numpy_is_refused_before_the_forward_pass_if_gradients_are_needed() -> None:
+    (q, k, v, _), table = tensors(), np.zeros(S)
+    options = {"score_mod": lambda s, b, h, i, j: s + table[j]}
+    torch.testing.assert_close(attention(q, k, v, **options), attention(q, k, v))
+    with pytest.raises(OptionError, match="make its tables tensors"):
+        attention(q.requires_grad_(), k, v, **options)
+
+
+def test_the_default_device_does_not_matter() -> None:
+    q, k, v, _ = tensors()
+    with torch.device("meta"):
+        out = attention(q, k, v, score_mod=MODS["table"])
+    torch.testing.assert_close(out, attention(q, k, v, score_mod=MODS["table"]))

@@ -11,10 +11,10 @@ import cqs.api
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
+from cqs.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
 from cqs.masks import Mask
 from cqs.masks.algebra import operands_of
 from cqs.masks.conversion import as_mask, is_causal_bias
@@ -161,7 +161,8 @@ def _attention(
     by_tokens = by_tokens and is_better_by_tokens(q, v, memory)
     # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
     is_plain = dropout_p == 0 and score_mod is None and memory is None
-    if is_plain and not _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask):
+    is_trained = _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask)
+    if is_plain and not is_trained:
         out = empty_by_tokens(q, k, v, q.dtype) if by_tokens else None
         return cqs.api.attention(
             q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, out=out, **keywords
@@ -169,7 +170,7 @@ def _attention(
     problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated
     if score_mod is not None:  # here, where gradients are on
         with hidden_from_checkpoints():
-            keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(keywords["engine"], q))
+            keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(keywords["engine"], q), is_trained)
     options = Options(keywords, isinstance(bias, Relative), uses, by_tokens=by_tokens)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)

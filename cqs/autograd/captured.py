@@ -20,7 +20,7 @@ from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import refusing_sharded
 from cqs.problem import AttentionProblem
-from cqs.scores.score_mod import DUAL, Capturing, ScoreMod, checked_score_mod, is_empty, made_up
+from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
@@ -121,7 +121,9 @@ def _is_small_constant(x: Array) -> bool:
     return is_plain and x.numel() <= _MOST_COPIED
 
 
-def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine) -> tuple[ScoreMod, Uses | None]:
+def prepared(
+    score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine, has_trained_inputs: bool
+) -> tuple[ScoreMod, Uses | None]:
     """Return a checked `score_mod`, which asks for the gradients of the tensors that it captures, and what it uses.
 
     Raises
@@ -143,6 +145,9 @@ def prepared(score_mod: Any, q: Array, problem: AttentionProblem, engine: Engine
     turn = Lock() if uses.stores else nullcontext()
     function = CapturingMod(score_mod, uses.trained, turn) if uses.trained else score_mod
     checked = checked_score_mod(function, q, problem, of_tensors=True)
+    if not (has_trained_inputs or uses.trained):  # but the pairs that were tried may not have shown all that it uses
+        assert isinstance(checked, OfTensors)
+        return Watched(checked.function, checked.calling), uses
     check_differentiable(checked, q, problem)
     return checked, uses
 
@@ -203,7 +208,8 @@ class _Noticing(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
         inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
-        new, name = tensors_in(result), getattr(func, "__name__", "")
+        name = getattr(func, "__name__", "")
+        new = tensors_in(args[0] if name == "__setitem__" else result)
         if _is_random(name, args, kwargs or {}):
             self.random = name
         used = {id(x): x for x in inputs if id(x) not in self.made}

@@ -24,9 +24,9 @@ from cqs.autograd.passes import (
     rest_of,
 )
 from cqs.backend.arrays import is_tensor
-from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
+from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import leaves_of

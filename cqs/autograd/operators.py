@@ -13,9 +13,9 @@ import torch
 from cqs.autograd.passes import Changing, backward, forward
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import is_transformed_by_torch
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
+from cqs.graphs import is_transformed_by_torch
 from cqs.masks import Mask, is_json, mask_from_dict
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.scores import ALiBi, Relative

@@ -10,9 +10,9 @@ import cqs.tangents
 from cqs.autograd.layout import empty_by_tokens
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backend.dlpack import borrowed
-from cqs.backend.graphs import hidden_from_checkpoints
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.engines import as_engine
+from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask, is_json
 from cqs.masks.samples import sample_of, some_pairs
 from cqs.problem import AttentionProblem

@@ -11,14 +11,15 @@ from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
 from cqs.backend.arrays import is_negative, may_have_derivative, namespace_of
 from cqs.backend.cuda_libraries import import_cupy
-from cqs.backend.graphs import is_traced_by_torch
 from cqs.broadcasting import unexpanded
 from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, CQSError
+from cqs.graphs import is_traced_by_torch
 from cqs.types import Array
 
-__all__ = ["borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views", "stream_of"]
+__all__ = ["BORROWED_TENSORS", "borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views", "stream_of"]
 
+BORROWED_TENSORS = "CPU tensors without `kernel` (bfloat16 needs `pip install ml_dtypes`)"  # by NumPy; for remedies
 _UNREADABLE = (BufferError, TypeError, ValueError, RuntimeError)  # errors for a dtype or layout that only torch has
 
 

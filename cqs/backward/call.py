@@ -12,7 +12,6 @@ import numpy as np
 from cqs.backend.arrays import namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape
 from cqs.backward.budget import BackwardCandidate
@@ -27,6 +26,7 @@ from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
+from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from cqs.backend.arrays import is_on_gpu, namespace_of
+from cqs.backend.dlpack import BORROWED_TENSORS
 from cqs.backward.gradients import Gradients
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.problem import AttentionProblem, dtype_name
@@ -33,7 +34,7 @@ def checked_into(into: Any, problem: AttentionProblem, read: Mapping[str, Input]
         remedy = "for files, give what `np.lib.format.open_memmap(path, 'w+', dtype, shape)` returns"
         raise OptionError.of("into", "be three NumPy arrays, for dq, dk and dv", got, remedy)
     if not isinstance(like_of(read["q"]), np.ndarray):
-        got, remedy = type(like_of(read["q"])).__name__, "give NumPy arrays, or CPU tensors without `kernel`"
+        got, remedy = type(like_of(read["q"])).__name__, f"give NumPy arrays, or {BORROWED_TENSORS}"
         raise BackendError.of("into", "be left out unless NumPy computes", f"q of {got}", remedy)
     others, dtype = dict(read), problem.accumulator_dtype
     for n, (x, (of, shape)) in enumerate(zip(into, problem.input_shapes.items(), strict=True)):

@@ -5,6 +5,8 @@ from enum import IntEnum
 from importlib import import_module
 from typing import Any
 
+from array_api_compat import is_cupy_array
+
 __all__ = ["Calling", "as_tensor"]
 
 
@@ -65,4 +67,6 @@ class Calling(IntEnum):
 def as_tensor(x: Any) -> Any:
     """Return a tensor of PyTorch, which shares memory with `x` if possible."""
     torch: Any = import_module("torch")  # which a worker process may not have imported yet
-    return x if isinstance(x, torch.Tensor) else torch.asarray(x)
+    if isinstance(x, torch.Tensor):
+        return x
+    return torch.asarray(x, device=None if is_cupy_array(x) else "cpu")  # whatever the default device is

@@ -11,9 +11,9 @@ from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.autograd.sdpa import mask_or_bias
 from cqs.backend.arrays import is_dual, is_tensor
 from cqs.backend.dlpack import in_autocast
-from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.engines import as_engine
 from cqs.errors import BackendError, OptionError
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of

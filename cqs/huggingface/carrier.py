@@ -8,8 +8,8 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from cqs.backend.arrays import is_tensor, may_have_derivative
-from cqs.backend.graphs import untraced
 from cqs.errors import DTypeError, OptionError
+from cqs.graphs import untraced
 from cqs.masks import Mask
 from cqs.types import Array
 

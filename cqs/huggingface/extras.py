@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from cqs.backend.arrays import is_tensor
-from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.checks import as_index
 from cqs.errors import OptionError
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Documents
 from cqs.types import Array
 

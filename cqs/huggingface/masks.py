@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 
 from cqs.backend.arrays import may_have_derivative
-from cqs.backend.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts

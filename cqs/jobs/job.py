@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from cqs.backend.dlpack import BORROWED_TENSORS
 from cqs.errors import BackendError, OptionError
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.identity import contents_of, differences, file_of, identity_of
@@ -63,7 +64,7 @@ class Job:
         like = like_of(source.q)
         if not isinstance(like, np.ndarray):
             got = f"{type(like).__module__}.{type(like).__name__}"
-            remedy = "give NumPy arrays or files, or CPU tensors without `kernel`; with backend='cupy' a GPU computes"
+            remedy = f"give NumPy arrays or files, or {BORROWED_TENSORS}; with backend='cupy' a GPU computes"
             raise BackendError.of("job", "be left out unless inputs are NumPy arrays or files", got, remedy)
         directory = JobDirectory(path)
         directory.check_place()

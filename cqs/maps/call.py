@@ -13,11 +13,11 @@ import cqs.api
 from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.backend.graphs import hidden_from_checkpoints, untraced
 from cqs.checks import check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
+from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.budget import BinSizes, MapCandidate

@@ -17,6 +17,7 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes, uses_argument
+from cqs.graphs import untraced
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
@@ -59,6 +60,7 @@ class Dense(EvaluatedMask):
         if is_torch_array(base) and base.shape == self.array.shape:
             object.__setattr__(self, "array", read_tensor(base))
 
+    @untraced
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
         object.__setattr__(self, "array", booleans_of("mask", self.array, "(..., queries, keys)", remedy))
@@ -294,6 +296,10 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
     return array
 
 
+class _UnreadableError(BackendError, NotImplementedError):
+    """`torch.compile` tries `rule & tensor` without numbers. After a `NotImplementedError`, it waits for them."""
+
+
 def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
@@ -318,7 +324,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     except (TypeError, ValueError, RuntimeError) as error:
         got = f"{type(array).__name__}, {error}"
         remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
-        raise BackendError.of(name, "be an array that NumPy can read", got, remedy) from None
+        raise _UnreadableError.of(name, "be an array that NumPy can read", got, remedy) from None
 
 
 def read_tensor(tensor: Any) -> npt.NDArray[Any]:

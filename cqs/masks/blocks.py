@@ -12,6 +12,7 @@ import numpy.typing as npt
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.checks import whole_number
 from cqs.errors import BackendError, OptionError, ShapeError
+from cqs.graphs import untraced
 from cqs.masks.arbitrary import booleans_of, is_traced
 from cqs.masks.bands import NoMask
 from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
@@ -65,6 +66,7 @@ class Blocks(Mask):
 
     __reduce__ = reduce_compactly
 
+    @untraced
     def __post_init__(self) -> None:
         remedy = "compare numbers to make it, as in `top_blocks > 0`"
         layout = booleans_of("layout", self.layout, "(..., blocks of queries, blocks of keys)", remedy)

@@ -11,6 +11,7 @@ import numpy as np
 from cqs.caching import lazy_property
 from cqs.checks import true_or_false, whole_number
 from cqs.errors import OptionError, ShapeError
+from cqs.graphs import untraced
 from cqs.masks.bands import FARTHEST, n_before
 from cqs.masks.entries import check_broadcast, check_together, entry, nested, parts_of, shape_of
 from cqs.masks.mask import Coverage, Mask, unselected_error
@@ -91,6 +92,7 @@ class Documents(Mask):
                 raise OptionError.of("key_lengths", rule, f"{len(keys)}{where}", remedy)
 
     @classmethod
+    @untraced
     def from_segments(cls, ids: Any, *, is_causal: bool = False) -> Self:
         """Create the mask from the document number of each token. The tokens of a document must be contiguous.
 

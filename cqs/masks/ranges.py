@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.errors import OptionError, ShapeError
+from cqs.graphs import untraced
 from cqs.masks.arbitrary import read_array
 from cqs.masks.bands import FARTHEST
 from cqs.masks.mask import Mask
@@ -60,6 +61,7 @@ class Ranges(Mask):
 
     __reduce__ = reduce_compactly
 
+    @untraced
     def __post_init__(self) -> None:
         starts, stops = _positions("starts", self.starts), _positions("stops", self.stops)
         try:

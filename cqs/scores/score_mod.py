@@ -26,6 +26,7 @@ __all__ = [
     "Capturing",
     "OfTensors",
     "ScoreMod",
+    "Watched",
     "checked_score_mod",
     "is_by_pair",
     "is_empty",
@@ -42,7 +43,8 @@ ScoreMod = Callable[[Array, int, int, Array, Array], Array]
 LOST = (  # rule, value and remedy of an error
     "not use what requires gradients, which would be lost",
     "a result that requires them",
-    "`detach` it, or call `cqs.autograd.attention`, and use it there in all heads, by functions of PyTorch itself",
+    "`detach` it, or call `cqs.autograd.attention`, and use it there in all heads, by functions of PyTorch itself, "
+    "with `torch.where` in place of `if`",
 )
 DUAL = (
     "be differentiated in reverse mode",
@@ -201,9 +203,26 @@ class OfTensors:
             )
             raise OptionError.of("score_mod", rule, "one that needs tensors", remedy)
         torch.get_num_threads()  # applies `set_num_threads` to a new thread, whose products would else have other bits
-        with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
-            new: Array = self.calling.answer(self.function, (scores, *indices))
+        new = self._answer(torch, scores, *indices)
         return new if is_tensor(scores) else like_scores(new, scores)
+
+    def _answer(self, torch: Any, scores: Array, *indices: Any) -> Array:
+        with torch.set_grad_enabled(getattr(scores, "requires_grad", False)):  # threads do not inherit this setting
+            return self.calling.answer(self.function, (scores, *indices))
+
+
+class Watched(OfTensors):
+    """A `score_mod` whose answers must not require gradients. For calls without a backward pass, which would notice."""
+
+    __slots__ = ()
+
+    def _answer(self, torch: Any, scores: Array, *indices: Any) -> Array:
+        own_hooks = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)  # not a checkpoint's
+        with torch.enable_grad(), own_hooks:
+            new = self.calling.answer(self.function, (scores, *indices))
+        if getattr(new, "requires_grad", False):
+            raise OptionError.of("score_mod", *LOST)
+        return new
 
 
 def is_by_pair(score_mod: Any) -> bool:

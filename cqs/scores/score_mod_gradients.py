@@ -6,6 +6,8 @@ from functools import partial, reduce
 from importlib import import_module
 from typing import Any
 
+import numpy as np
+
 from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
@@ -24,17 +26,27 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
     if is_empty(problem):
         return
     try:
-        scores, q_idx, k_idx = made_up(like, problem)
+        scores, q_idx, k_idx = _sample(score_mod, like, problem)
         _, vjp = with_vjp(partial(of_head, score_mod, 0, 0), scores, q_idx, k_idx, leaves_of(score_mod))
         vjp(scores)
     except CQSError:
         raise
     except Exception as error:
         rule, got = "be a function that PyTorch can differentiate", f"{type(error).__name__}: {error}"
-        remedy = "write it for tensors, as in `torch.tanh(score)`"
+        remedy = "write it for tensors, as in `torch.tanh(score)`, and make its tables tensors too"
         if "in-place" in got or "inplace" in got:
             remedy = "change no tensor in place: write `score = score * 2`, not `score *= 2`"
         raise OptionError.of("score_mod", rule, got, remedy) from error
+
+
+def _sample(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> tuple[Array, Array, Array]:
+    """Return `made_up` scores of several pairs, if the function is defined there. NumPy takes one token for an int."""
+    tokens = np.arange(2)[: problem.n_queries, None], np.arange(2)[: problem.n_keys]
+    try:
+        of_head(score_mod, 0, 0, *made_up(like, problem, *tokens))
+    except Exception:
+        return made_up(like, problem)
+    return made_up(like, problem, *tokens)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -12,6 +12,7 @@ import numpy as np
 from array_api_compat import is_dask_array
 
 from cqs.backend.arrays import namespace_of
+from cqs.backend.dlpack import BORROWED_TENSORS
 from cqs.errors import BackendError, OptionError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
@@ -239,5 +240,5 @@ def _check_library(source: InputSource) -> None:
     like = like_of(source.q)
     if not isinstance(like, np.ndarray):
         got = f"{type(like).__module__}.{type(like).__name__}"
-        remedy = "leave `out` out and write what comes back, or give NumPy arrays, or CPU tensors without `kernel`"
+        remedy = f"leave `out` out and write what comes back, or give NumPy arrays, or {BORROWED_TENSORS}"
         raise BackendError.of("out", "be an array of the inputs' library, as files take NumPy arrays", got, remedy)

@@ -19,6 +19,7 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
     `instead` is a function of the same arguments that may be traced, by `torch.compile` or by a mode that records what
     PyTorch does. If it returns anything but None, the function itself is not called.
     """
+    disabled: list[Function] = []  # made once, since that takes longer than making a mask
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -29,9 +30,14 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
             result = instead(*args, **kwargs)
             if result is not None:
                 return result
-        # `torch.compile` may also have given up on this function, and still trace those that it calls
-        may_be_traced = is_compiling or (hasattr(compiler, "disable") and _is_compiler_imported())
-        return (compiler.disable(function) if may_be_traced else function)(*args, **kwargs)
+        if is_compiling:
+            return compiler.disable(function)(*args, **kwargs)
+        if not (hasattr(compiler, "disable") and _is_compiler_imported()):
+            return function(*args, **kwargs)
+        # `torch.compile` may have given up on this function, and still trace those that it calls
+        if not disabled:
+            disabled.append(compiler.disable(function))
+        return disabled[0](*args, **kwargs)
 
     return cast(Function, call)
 
