@@ -322,3 +322,17 @@ def test_rules_show_what_transformers_shows(name: str, monkeypatch: pytest.Monke
     expected = transformers.masking_utils.sdpa_mask(**given, allow_is_causal_skip=False)
     rule = as_mask("mask", mask_of(**given).cqs_mask).bind((2,), 1, 15, 30)
     assert np.array_equal([rule.at((b, 0)).block(range(15), range(30)) for b in range(2)], expected[:, 0])
+
+
+def test_padding_on_the_left_gives_the_same_loss_inside_a_transform() -> None:
+    huggingface.register()
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=50, initializer_range=0.2, **sizes)
+    model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="cqs")
+    text, is_seen, weights = torch.arange(10)[None], torch.arange(10)[None] > 3, dict(model.named_parameters())
+
+    def loss(weights):
+        return torch.func.functional_call(model, weights, (text, is_seen), {"labels": text.where(is_seen, -100)}).loss
+
+    expected = torch.autograd.grad(loss(weights), list(weights.values()))
+    torch.testing.assert_close(tuple(torch.func.grad(loss)(weights).values()), expected)

@@ -16,7 +16,7 @@ from cqs.errors import BackendError, OptionError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
-from cqs.huggingface.masks import carried, mask_of
+from cqs.huggingface.masks import carried, mask_of, without_blind_rows
 from cqs.masks import And, Causal, Mask, SlidingWindow
 from cqs.schedule import Scheduler
 from cqs.types import Array
@@ -134,7 +134,7 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
             out, lse = with_sinks(out, lse, extras["sinks"])
         of_map = {name: x for name, x in options.items() if name != "memory"}  # maps have a budget of their own
         record_map(module, query, key, lse, **scoring, **of_map)
-        return out.transpose(1, 2).contiguous(), None
+        return without_blind_rows(out, attention_mask).transpose(1, 2).contiguous(), None
 
     return attention
 

@@ -95,7 +95,8 @@ class MaskCarrier(torch.Tensor):
 
     def to(self, *args: Any, **kwargs: Any) -> Any:
         """Return this tensor on any device, and its numbers in another dtype or as a copy."""
-        dtypes = [x for x in (*args, *kwargs.values()) if isinstance(x, torch.dtype)]
+        given = (x.dtype if is_tensor(x) else x for x in (*args, *kwargs.values()))
+        dtypes = [x for x in given if isinstance(x, torch.dtype)]
         is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
         return self if is_same else super().to(*args, **kwargs)
 

@@ -14,7 +14,7 @@ from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
-__all__ = ["carried", "mask_of"]
+__all__ = ["carried", "mask_of", "without_blind_rows"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
@@ -41,11 +41,22 @@ def mask_of(
         sizes = {"q_length": q_length, "kv_length": kv_length, "q_offset": q_offset, "kv_offset": kv_offset}
         make = getattr(import_module("transformers.masking_utils"), "sdpa_mask" if needs_booleans else "eager_mask")
         mask: Array = make(**arguments | _UNSKIPPED | sizes)
+        mask.cqs_is_additive = not needs_booleans  # see `without_blind_rows`
         return mask
     if arguments.get("attention_mask") is not None:  # the caller may change it before checkpoints run a layer again
         arguments["attention_mask"] = arguments["attention_mask"].clone()
     queries = range(int(q_offset), int(q_offset) + q_length)
     return _carrier(queries, range(int(kv_offset), int(kv_offset) + kv_length), **arguments)
+
+
+def without_blind_rows(out: Array, mask: Any) -> Array:
+    """Give 0 to the queries that see no key under a mask of numbers from `mask_of`, as its other masks do.
+
+    They would get the mean of all values. That matters for padding on the left, whose last token enters the loss.
+    """
+    if not getattr(mask, "cqs_is_additive", False):
+        return out
+    return out.where(mask.amax(-1, keepdim=True) > import_module("torch").finfo(mask.dtype).min, 0)
 
 
 def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
