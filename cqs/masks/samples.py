@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator
 from hashlib import sha256
-from math import prod
+from itertools import count
+from math import gcd, prod
 
 import numpy as np
 
@@ -20,8 +21,16 @@ _PAIRS_AT_ONCE = 2048  # so few that PyTorch uses one thread: their number may c
 
 
 def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
-    """Return up to 8 indices into `(*B, H)`, evenly spaced."""
-    numbers = range(0, prod(shape), -(-prod(shape) // _MOST_HEADS) or 1)
+    """Return up to 8 indices into `(*B, H)`, spread over the batch entries and also over the heads.
+
+    >>> some_heads((8, 4))
+    [(0, 0), (1, 1), (2, 2), (3, 3), (4, 0), (5, 1), (6, 2), (7, 3)]
+    >>> [h for _, h in some_heads((8, 32))]
+    [0, 5, 10, 15, 20, 25, 30, 3]
+    """
+    n_entries, H, n_samples = prod(shape[:-1]), prod(shape[-1:]), min(prod(shape), _MOST_HEADS)
+    step = next(n for n in count(-(-H // _MOST_HEADS)) if gcd(n, H) == 1)
+    numbers = [n * n_entries // n_samples * H + n * step % H for n in range(n_samples)]
     return [tuple(map(int, np.unravel_index(n, shape))) for n in numbers]
 
 
