@@ -251,3 +251,15 @@ def test_the_default_device_does_not_matter() -> None:
     with torch.device("meta"):
         out = attention(q, k, v, score_mod=MODS["table"])
     torch.testing.assert_close(out, attention(q, k, v, score_mod=MODS["table"]))
+
+
+def test_a_function_may_write_a_log_in_several_steps() -> None:
+    (q, k, v, dout), log = tensors(), torch.zeros(H)
+
+    def logging(s: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        log[h] = s.max()
+        return s
+
+    for _ in range(2):
+        outs = attention(q.requires_grad_(), k, v, score_mod=logging), attention(q, k, v)
+        torch.testing.assert_close(*(torch.autograd.grad(out, q, dout) for out in outs))

@@ -85,3 +85,11 @@ def test_plans_count_a_block_for_each_row(monkeypatch: pytest.MonkeyPatch) -> No
     with tracing():
         cqs.attention(q, k, k, **options)
         assert tracemalloc.get_traced_memory()[1] <= plan.projected_bytes
+
+
+def test_rows_of_a_transposed_array_stay_together() -> None:
+    for seen, are_alone in (chosen(0.005, 2, 400, N), True), (chosen(0.005, 2, N, 400).mT, False):
+        for mask in Dense(seen), Dense(seen) | cqs.masks.Sinks(1):
+            assert cut(mask, 400, N, 2).variation.has_single_rows == are_alone
+        bound = Dense(seen).bind((), 2, 400, N)
+        assert bound.at((1,)).storage is bound.storage

@@ -209,7 +209,7 @@ class _Noticing(TorchFunctionMode):
         """Run an operation of PyTorch."""
         inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "")
-        new = tensors_in(args[0] if name == "__setitem__" else result)
+        new = tensors_in(args[0] if name == "__setitem__" and id(args[0]) in self.made else result)
         if _is_random(name, args, kwargs or {}):
             self.random = name
         used = {id(x): x for x in inputs if id(x) not in self.made}

@@ -12,7 +12,7 @@ __all__ = ["concatenated", "is_blasable"]
 _NARROW = 8  # columns; OpenBLAS multiplies vectors with such matrices by other code if their rows have no gaps
 _STRIP = 8  # columns; a set of the L1 cache has at least so many lines
 _LARGE = 1 << 12  # numbers of a strip, whose copy takes longer than Python does
-_FAR = 1024  # bytes between columns; from there on, a power of 2 leaves a row only four sets of the L1 cache
+_ALIASING = 1024  # bytes; columns that are a multiple of this apart share four sets of the L1 cache
 
 
 def is_blasable(matrices: Floats) -> bool:
@@ -24,13 +24,17 @@ def is_blasable(matrices: Floats) -> bool:
 
 
 def concatenated(parts: Sequence[Floats], out: Floats) -> Floats:
-    """Write matrices `(*, rows, width)` below each other to `out`, in its dtype, and return it.
-
-    Transposed ones are copied in strips. NumPy would read a whole row at a time, whose cache lines evict each other.
-    """
-    width, is_far = out.shape[-1], abs(parts[0].strides[-1]) >= _FAR and storage_of(parts[0]) is Storage.TRANSPOSED
-    if not is_far or out.size // width * _STRIP < _LARGE * len(parts):
+    """Write matrices `(*, rows, width)` below each other to `out`, in its dtype, and return it."""
+    width = out.shape[-1]
+    if not _is_better_in_strips(parts[0]) or out.size // width * _STRIP < _LARGE * len(parts):
         return np.concatenate(parts, axis=-2, out=out, casting="unsafe")
     for strip in (slice(first, first + _STRIP) for first in range(0, width, _STRIP)):
         np.concatenate([part[..., strip] for part in parts], axis=-2, out=out[..., strip], casting="unsafe")
     return out
+
+
+def _is_better_in_strips(matrices: Floats) -> bool:
+    """Whether the columns of transposed matrices have gaps, or would evict each other while NumPy reads whole rows."""
+    row, item = matrices.strides[-2:]
+    is_slow = item % _ALIASING == 0 or (row != matrices.itemsize and item > _ALIASING)
+    return is_slow and storage_of(matrices) is Storage.TRANSPOSED

@@ -296,7 +296,7 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
     return array
 
 
-class _UnreadableError(BackendError, NotImplementedError):
+class _NoNumbersError(BackendError, NotImplementedError):
     """`torch.compile` tries `rule & tensor` without numbers. After a `NotImplementedError`, it waits for them."""
 
 
@@ -304,6 +304,8 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
     refuse_ref(name, array)
+    if is_traced(array):
+        raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
     if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None:  # of pandas, Polars or xarray
         array = array.to_numpy()
     if hasattr(array, "toarray"):
@@ -324,7 +326,8 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     except (TypeError, ValueError, RuntimeError) as error:
         got = f"{type(array).__name__}, {error}"
         remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
-        raise _UnreadableError.of(name, "be an array that NumPy can read", got, remedy) from None
+        kind = _NoNumbersError if hasattr(array, "fake_mode") else BackendError
+        raise kind.of(name, "be an array that NumPy can read", got, remedy) from None
 
 
 def read_tensor(tensor: Any) -> npt.NDArray[Any]:

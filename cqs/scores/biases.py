@@ -69,9 +69,8 @@ class ALiBi:
             is_array = not isinstance(slopes, list | tuple) and is_of_jax(slopes)
             numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
         except (TypeError, ValueError):
-            raise OptionError.of(
-                "slopes", "be numbers, one for each head", repr(slopes), "see ALiBi.standard"
-            ) from None
+            remedy = "see ALiBi.standard; inside `jax.jit`, make them by NumPy"
+            raise OptionError.of("slopes", "be numbers, one for each head", repr(slopes), remedy) from None
         if not all(abs(number) < math.inf for number in numbers):
             raise OptionError.of("slopes", "be finite", repr(numbers), "see ALiBi.standard")
         object.__setattr__(self, "slopes", numbers)

@@ -98,7 +98,7 @@ def _is_worth_reading(array: MaskArray, region: Region, n_heads: int) -> bool:
     Each head reads all of its pairs. Tables take longer to make, but serve all heads that share the array, and cost
     nothing more where tiles are full or empty.
     """
-    mask, is_short = Dense(array.booleans), region.n_rows * region.n_columns <= _SHORT_PAIRS
+    mask, n_pairs = Dense(array.booleans), region.n_rows * region.n_columns
     if array.is_of_keys:
         # `without_hidden_keys` needs a call for each array, but clears NaN also where a bias keeps keys in their places
         has_bias = region.scores is not None and region.scores.bias is not None
@@ -106,6 +106,7 @@ def _is_worth_reading(array: MaskArray, region: Region, n_heads: int) -> bool:
     if not region.is_masked:
         return False
     n_sharing = n_heads // prod(mask.lead)
+    is_short = n_pairs * (1 if array.storage is Storage.PLAIN else n_sharing) <= _SHORT_PAIRS
     if array.storage is Storage.STRIDED:  # each head would read each boolean by itself
         are_few = n_sharing <= 1
     else:
