@@ -29,7 +29,7 @@ def test_masks_become_rules() -> None:
         sizes = {"batch_size": 2, "q_length": 4, "kv_length": 10, "q_offset": 6}
         found = mask_of(**(sizes | more), mask_function=function)
         assert found.shape == (2, 1, 4, 10)
-        assert found.is_meta  # has no data, so using it by mistake fails
+        assert found.cqs_shared() is None  # has no data
         return found.cqs_mask
 
     assert rule(masks.causal_mask_function) == Causal(6)
@@ -336,3 +336,26 @@ def test_padding_on_the_left_gives_the_same_loss_inside_a_transform() -> None:
 
     expected = torch.autograd.grad(loss(weights), list(weights.values()))
     torch.testing.assert_close(tuple(torch.func.grad(loss)(weights).values()), expected)
+
+
+def test_conversions_of_a_mask_have_its_numbers() -> None:
+    mask, expected = causal_mask(), causal_mask().cqs_new().double()
+    for found in torch.tensor(mask).double(), torch.as_tensor(mask, dtype=torch.float64), mask.to(expected):
+        torch.testing.assert_close(found, expected)
+
+
+@pytest.mark.parametrize("use_reentrant", [False, True])
+def test_offloaded_checkpoints_need_no_array(use_reentrant: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    huggingface.register()
+    config = transformers.GPT2Config(vocab_size=50, n_embd=16, n_layer=1, n_head=2)  # passes its mask by position
+    model = transformers.AutoModel.from_config(config, attn_implementation="cqs").train()
+    model.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
+    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    with torch.autograd.graph.save_on_cpu():
+        model(torch.arange(9)[None], use_cache=False)[0].sum().backward()
+
+
+def test_compiling_a_layer_needs_no_array(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    layer = torch.compile(lambda x, mask: (x + 1, torch.compiler.disable(carried)(mask, 4, 5)), backend="eager")
+    assert layer(torch.ones(3), causal_mask())[1] == Causal()

@@ -59,6 +59,14 @@ class MaskCarrier(torch.Tensor):
                 return cls.__torch_function__(function, types, args, kwargs)
         return result
 
+    @classmethod
+    def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Give the numbers to what bypasses `__torch_function__`, as `torch.tensor` does."""
+        if operator is torch.ops.aten.detach.default:  # as after a hook for saved tensors, which must keep the rule
+            return args[0][...]
+        given, named = tree_map_only(cls, cls.cqs_numbers, (args, kwargs or {}))
+        return operator(*given, **named)
+
     @untraced
     def cqs_numbers(self) -> Any:
         """Return the numbers that were kept, or else new ones."""
@@ -88,17 +96,16 @@ class MaskCarrier(torch.Tensor):
             raise OptionError.of("attention_mask", "be whole to require a gradient", "a slice", remedy)
         self.cqs_keep()
 
-    @property
-    def device(self) -> Any:  # type: ignore[override]
-        """Device of the model."""
-        return getattr(self, "cqs_device", None) or torch.Tensor.device.__get__(self)
-
     def to(self, *args: Any, **kwargs: Any) -> Any:
         """Return this tensor on any device, and its numbers in another dtype or as a copy."""
         given = (x.dtype if is_tensor(x) else x for x in (*args, *kwargs.values()))
         dtypes = [x for x in given if isinstance(x, torch.dtype)]
         is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
         return self if is_same else super().to(*args, **kwargs)
+
+    def cpu(self, *args: Any, **kwargs: Any) -> Any:
+        """Return this tensor if it is there already, as when a checkpoint is offloaded; else its numbers."""
+        return self if self.is_cpu else super().cpu(*args, **kwargs)
 
     def detach(self) -> Any:
         """Return this tensor, unless it has been given a gradient."""

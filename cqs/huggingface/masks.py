@@ -71,8 +71,9 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
 
     mask = _mask(queries, keys, **arguments)
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
-    carrier: Array = torch.empty(shape, dtype=arguments.get("dtype"), device="meta").as_subclass(MaskCarrier)
-    carrier.cqs_mask, carrier.cqs_device = mask, torch.device(arguments.get("device") or "cpu")
+    form: dict[str, Any] = {"dtype": arguments.get("dtype"), "device": arguments.get("device") or "cpu"}
+    carrier: Array = torch.Tensor._make_wrapper_subclass(MaskCarrier, shape, **form)
+    carrier.cqs_mask = mask
 
     def part(rows: slice, columns: slice) -> Array:
         return _carrier(queries[rows], keys[columns], **arguments)
