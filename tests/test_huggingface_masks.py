@@ -359,3 +359,13 @@ def test_compiling_a_layer_needs_no_array(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
     layer = torch.compile(lambda x, mask: (x + 1, torch.compiler.disable(carried)(mask, 4, 5)), backend="eager")
     assert layer(torch.ones(3), causal_mask())[1] == Causal()
+
+
+def test_what_bypasses_python_changes_the_mask_or_is_refused() -> None:
+    mask = causal_mask()
+    with pytest.raises(OptionError, match="must keep its `data`"):
+        mask.data = mask + 1
+    with pytest.raises(RuntimeError, match="data pointer"):
+        torch.utils.dlpack.to_dlpack(mask)
+    torch.jit.CompilationUnit("def hide(x):\n    x[..., 1] = -7.0\n").hide(mask)
+    assert (carried(mask, 4, 5)[..., 1] == -7).all()

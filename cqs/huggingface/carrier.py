@@ -42,6 +42,8 @@ class MaskCarrier(torch.Tensor):
             _refuse_booleans(_value(args, kwargs, "value"))
         if name in ("__set__", "requires_grad_") and _value(args, kwargs, "requires_grad") is True:
             args[0].cqs_keep_as_leaf()
+        if function == torch.Tensor.data.__set__:  # type: ignore[attr-defined]
+            raise OptionError.of("attention_mask", "keep its `data`", "an assignment", "write `mask.copy_(new)`")
         if name in _OF_FORM and getattr(first, "cqs_kept", None) is None:
             result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
@@ -64,6 +66,9 @@ class MaskCarrier(torch.Tensor):
         """Give the numbers to what bypasses `__torch_function__`, as `torch.tensor` does."""
         if operator is torch.ops.aten.detach.default:  # as after a hook for saved tensors, which must keep the rule
             return args[0][...]
+        for x, parameter in zip(args, operator._schema.arguments, strict=False):
+            if isinstance(x, cls) and parameter.alias_info is not None:  # it is changed or viewed, as by TorchScript
+                x.cqs_keep()
         given, named = tree_map_only(cls, cls.cqs_numbers, (args, kwargs or {}))
         return operator(*given, **named)
 

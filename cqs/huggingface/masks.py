@@ -73,6 +73,7 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
     form: dict[str, Any] = {"dtype": arguments.get("dtype"), "device": arguments.get("device") or "cpu"}
     carrier: Array = torch.Tensor._make_wrapper_subclass(MaskCarrier, shape, **form)
+    torch._C._set_throw_on_mutable_data_ptr(carrier)  # else DLPack gets the address 0
     carrier.cqs_mask = mask
 
     def part(rows: slice, columns: slice) -> Array:
