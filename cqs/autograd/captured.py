@@ -129,8 +129,8 @@ def prepared(
     Raises
     ------
     OptionError
-        If it is refused by `checked_score_mod`, is random, or cannot be differentiated. Also if it captures tensors
-        that require gradients, and the engine sends tasks to other processes, which have copies of them.
+        If it is refused by `checked_score_mod`, is random, or cannot be differentiated although something is trained.
+        Also if it captures tensors that require gradients, and the engine sends tasks to other processes.
     """
     is_called = callable(score_mod) and not is_empty(problem)
     if is_called and torch.autograd.forward_ad._current_level >= 0:  # forward mode goes on inside `no_grad`

@@ -71,9 +71,9 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
 
     mask = _mask(queries, keys, **arguments)
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
-    form: dict[str, Any] = {"dtype": arguments.get("dtype"), "device": arguments.get("device") or "cpu"}
-    carrier: Array = torch.Tensor._make_wrapper_subclass(MaskCarrier, shape, **form)
-    torch._C._set_throw_on_mutable_data_ptr(carrier)  # else DLPack gets the address 0
+    nan = torch.tensor(torch.nan, device=arguments.get("device") or "cpu").to(dtype=arguments.get("dtype"))
+    carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
+    torch._C._set_throw_on_mutable_data_ptr(carrier)
     carrier.cqs_mask = mask
 
     def part(rows: slice, columns: slice) -> Array:
