@@ -42,7 +42,7 @@ class Change(NamedTuple):
     slopes: int = 0  # address of their ALiBi slopes; 0 if all have `slope`
     mask: int = 0  # address of a boolean array that hides pairs, for the first query and key; 0 for none
     mask_row: int = 0  # its stride between queries in bytes
-    mask_item: int = 0  # and between keys
+    mask_item: int = 1  # and between keys
     band_start: int = 0  # what is shown whatever that array says; see `MaskArray`
     band_keys: int = 0
     n_sinks: int = 0
