@@ -1,7 +1,6 @@
 """Arrays whose axes of length 1 stand for all: their shapes, their indices, and views without the repetitions."""
 
 from collections.abc import Sequence
-from enum import Enum, auto
 from math import gcd
 from typing import Any
 
@@ -10,16 +9,7 @@ import numpy.typing as npt
 
 from cqs.types import Array, Integers
 
-__all__ = [
-    "Storage",
-    "broadcasts",
-    "index_before_broadcast",
-    "indices_before_broadcast",
-    "part_of",
-    "repeats_along",
-    "storage_of",
-    "unexpanded",
-]
+__all__ = ["broadcasts", "index_before_broadcast", "indices_before_broadcast", "part_of", "repeats_along", "unexpanded"]
 
 _MOST_COMPARED = 1 << 18  # elements at a time
 
@@ -62,26 +52,6 @@ def unexpanded(array: Array) -> Array:
     """
     strides = array.strides if hasattr(array, "strides") else array.stride()
     return array[(*(slice(None if stride else 1) for stride in strides), ...)]
-
-
-class Storage(Enum):
-    """How matrices lie in memory, once they are `unexpanded`."""
-
-    PLAIN = auto()  # the numbers of a row follow each other
-    TRANSPOSED = auto()  # those of a column are closer to each other than those of a row
-    STRIDED = auto()  # otherwise, as in `x[:, ::2]`
-
-
-def storage_of(array: npt.NDArray[Any]) -> Storage:
-    """Return how the last two axes of an array are stored.
-
-    >>> [storage_of(x).name for x in (np.eye(3)[::2], np.eye(3).T, np.eye(3)[:, ::-1])]
-    ['PLAIN', 'TRANSPOSED', 'STRIDED']
-    """
-    (*_, n_rows, n_columns), (*_, row, item) = array.shape, array.strides
-    if item in (array.itemsize, 0) or n_columns <= 1:
-        return Storage.PLAIN
-    return Storage.TRANSPOSED if n_rows > 1 and 0 < abs(row) < abs(item) else Storage.STRIDED
 
 
 def indices_before_broadcast(indices: Sequence[tuple[int, ...]], shape: tuple[int, ...]) -> list[Integers]:

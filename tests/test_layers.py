@@ -12,7 +12,19 @@ ROOT = Path(cqs.__file__).parent
 
 # Lowest layer first. A name stands for a module of `cqs`, or for a package with all its modules.
 LAYERS = (
-    ("errors", "checks", "units", "types", "machine", "caching", "events", "broadcasting", "pickling", "graphs"),
+    (
+        "errors",
+        "checks",
+        "units",
+        "types",
+        "machine",
+        "caching",
+        "events",
+        "broadcasting",
+        "pickling",
+        "graphs",
+        "storage",
+    ),
     ("functions",),
     ("quorum",),
     ("textbook",),

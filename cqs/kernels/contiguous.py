@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from cqs.broadcasting import Storage, storage_of
+from cqs.storage import Storage, storage_of
 from cqs.types import Floats
 
 __all__ = ["concatenated", "is_blasable"]

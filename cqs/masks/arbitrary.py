@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
 
-from cqs.broadcasting import Storage, broadcasts, index_before_broadcast, repeats_along, storage_of, unexpanded
+from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
 from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
@@ -22,6 +22,7 @@ from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
 from cqs.pickling import reduce_compactly
+from cqs.storage import Storage, storage_of
 from cqs.types import Booleans, Integers
 
 __all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor"]

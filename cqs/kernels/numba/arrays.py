@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from cqs.broadcasting import Storage
 from cqs.kernels.numba.masks import parts_of
 from cqs.kernels.region import Region
 from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Or, Sinks, SlidingWindow
@@ -15,6 +14,7 @@ from cqs.masks.algebra import intersection
 from cqs.masks.bands import FARTHEST
 from cqs.schedule.block_sizes import PANEL
 from cqs.scores import Scores
+from cqs.storage import Storage
 from cqs.types import Booleans, Integers
 
 __all__ = ["MaskArray", "without_array"]

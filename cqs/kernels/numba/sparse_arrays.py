@@ -6,13 +6,14 @@ from math import prod
 
 import numpy as np
 
-from cqs.broadcasting import Storage, index_before_broadcast
+from cqs.broadcasting import index_before_broadcast
 from cqs.kernels.numba.arrays import MaskArray
 from cqs.kernels.region import Region
 from cqs.masks.algebra import outline_of
 from cqs.masks.runs import in_both, merged
 from cqs.schedule.block_sizes import LONGEST_VECTOR, PANEL, TILE_KEYS
 from cqs.schedule.call_shape import FEW_KEYS_OF_A_ROW
+from cqs.storage import Storage
 from cqs.types import Booleans
 
 __all__ = ["are_rows_better_alone", "share_shown"]
