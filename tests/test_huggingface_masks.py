@@ -29,7 +29,8 @@ def test_masks_become_rules() -> None:
         sizes = {"batch_size": 2, "q_length": 4, "kv_length": 10, "q_offset": 6}
         found = mask_of(**(sizes | more), mask_function=function)
         assert found.shape == (2, 1, 4, 10)
-        assert found.cqs_shared() is None  # has no data
+        assert found.cqs_shared() is None
+        assert not any(found.stride()[-2:])  # one number stands for all pairs
         return found.cqs_mask
 
     assert rule(masks.causal_mask_function) == Causal(6)

@@ -398,10 +398,3 @@ def test_a_predicate_must_not_change_after_it_is_traced(arrays: Arrays) -> None:
     np.testing.assert_allclose(jax.jit(partial(layers, keeps_width=True))(arrays["q"]), expected, atol=1e-5)
     with pytest.raises(Exception, match=r"`mask` must not change after it is traced.*`width=width`"):
         jax.jit(partial(layers, keeps_width=False))(arrays["q"]).block_until_ready()
-
-
-def test_errors_say_that_a_mask_was_made_of_traced_values() -> None:
-    x = jax.numpy.ones((1, 8, 4))
-    for made in (lambda n: cqs.masks.Ranges(0, n[None]), lambda n: cqs.masks.Predicate(lambda b, h, i, j: j < n)):
-        with pytest.raises(cqs.CQSError, match=r"JAX traces.* by NumPy"):
-            jax.jit(lambda n, made=made: cqs.jax.attention(x, x, x, mask=made(n)))(3)

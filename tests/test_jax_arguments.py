@@ -1,4 +1,4 @@
-"""Arguments of `cqs.jax.attention` that are of NumPy, and float64 that only one thread allows."""
+"""Arguments of `cqs.jax.attention` that are of NumPy or have to be, and float64 that only one thread allows."""
 
 import tracemalloc
 from typing import Any
@@ -60,3 +60,10 @@ def test_gradients_of_float64() -> None:
     finally:
         jax.config.update("jax_enable_x64", was_enabled)
     np.testing.assert_allclose(found, sum(cqs.attention_backward(np.ones_like(x), x, x, x, out, lse)), atol=1e-13)
+
+
+def test_errors_say_that_a_mask_was_made_of_traced_values() -> None:
+    x = jax.numpy.ones((1, 8, 4))
+    for made in (lambda n: cqs.masks.Ranges(0, n[None]), lambda n: cqs.masks.Predicate(lambda b, h, i, j: j < n)):
+        with pytest.raises(cqs.CQSError, match=r"JAX traces.* by NumPy"):
+            jax.jit(lambda n, made=made: cqs.jax.attention(x, x, x, mask=made(n)))(3)
