@@ -19,7 +19,7 @@ from cqs.masks import And, Causal, Dense, Mask, Predicate
 from cqs.masks.algebra import operands_of
 from cqs.masks.arbitrary import is_traced, read_array
 from cqs.masks.conversion import as_mask
-from cqs.masks.samples import sample_of
+from cqs.masks.samples import parts_of_caller, sample_of
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
@@ -156,8 +156,8 @@ def _number(name: str, x: Any, remedy: str) -> Any:
 
 def _without_arrays(mask: Any, arrays: dict[str, Array]) -> Any:
     """Move the arrays of a mask to `arrays`, and put their names in their places. A `Dense` memory map stays."""
-    if isinstance(mask, Dense) and not isinstance(mask.array, np.memmap):
-        mask = mask.array
+    if isinstance(mask, Dense) and getattr(mask.array, "offset", None) is None:  # the copy of a map has none
+        (mask,) = mask.arrays
     if is_of_jax(mask) or isinstance(mask, np.ndarray):
         name = f"mask {len(arrays)}"
         arrays[name] = mask
@@ -176,18 +176,17 @@ def _with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
     return rule
 
 
-def _predicates(rule: Any) -> list[Predicate]:
-    """Return each `Predicate` in what `_without_arrays` made of a mask."""
-    if isinstance(rule, Predicate):
-        return [rule]
-    parts = rule.parts if isinstance(rule, _Combined) else operands_of(rule)
-    return [predicate for part in parts for predicate in _predicates(part)]
+def _changeable(rule: Any) -> list[Mask]:
+    """Return the memory maps and `parts_of_caller` in what `_without_arrays` made of a mask."""
+    if parts := rule.parts if isinstance(rule, _Combined) else operands_of(rule):
+        return [mask for part in parts for mask in _changeable(part)]
+    return [rule] if isinstance(rule, Dense) else parts_of_caller(rule)
 
 
 def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
-    """Return a sample of the answers of each of the `_predicates`."""
+    """Return a sample of the answers of each part that is `_changeable`."""
     H, T, S = problem.n_heads, problem.n_queries, problem.n_keys
-    return tuple(sample_of(x.bind(problem.batch, H, T, S), (*problem.batch, H), T, S) for x in _predicates(rule))
+    return tuple(sample_of(x.bind(problem.batch, H, T, S), (*problem.batch, H), T, S) for x in _changeable(rule))
 
 
 def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
@@ -199,7 +198,7 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
     meshes = jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)
     if all(mesh.size <= 1 for mesh in meshes):
         return
-    for predicate in _predicates(rule):
+    for predicate in (x for x in _changeable(rule) if isinstance(x, Predicate)):
         with ThreadPoolExecutor(1) as thread:  # which has no current mesh, like that of a callback
             call = thread.submit(predicate.function, 0, 0, np.zeros((1, 1), int), np.zeros(1, int))
         if call.exception() is None and is_of_jax(seen := call.result()) and len(seen.devices()) > 1:
@@ -258,7 +257,7 @@ def _new_differentiable(
 
     def checked(function: Callable[..., Any], *operands: Any) -> Any:
         if _samples(options["mask"], problem) != samples:
-            rule, got = "not change after it is traced", "a function that now has other results"
+            rule, got = "not change after it is traced", "a function or file that now has other results"
             raise OptionError.of("mask", rule, got, "keep a variable that it uses as a default value, `width=width`")
         first = next(x for x in operands if isinstance(x, jax.Array | np.ndarray))  # q, or the gradient of the output
         if problem.dtype == "float64" and first.dtype != np.float64:

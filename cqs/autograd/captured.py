@@ -1,4 +1,4 @@
-"""Tensors that a `score_mod` captures, and that require gradients. Imported on first use, since it needs PyTorch."""
+"""Tensors that the functions of scores and masks capture. Imported on first use, since it needs PyTorch."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -9,11 +9,12 @@ from threading import Lock
 from typing import Any
 from weakref import ref
 
+import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from cqs.backend.arrays import is_dual, may_have_derivative
+from cqs.backend.arrays import is_dual, may_have_derivative, plain_arithmetic
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
@@ -24,7 +25,7 @@ from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, 
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.types import Array
 
-__all__ = ["CapturingMod", "Uses", "prepared"]
+__all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
 _RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.distributions`
@@ -70,6 +71,43 @@ class CapturingMod(Capturing):
             return self.function(scores, *indices)
 
 
+class Constants:
+    """Copies of the small tensors without gradients that a function uses, to notice if any of their numbers change."""
+
+    def __init__(self) -> None:
+        self._copies: list[tuple[Array, int, Array]] = []
+
+    def note(self, tensors: Iterable[Array]) -> None:
+        """Copy tensors, in place of earlier ones."""
+        self._copies = [(x, x._version, x.clone()) for x in tensors if _is_small_constant(x)]
+
+    def note_mask(self, problem: AttentionProblem) -> None:
+        """Copy the tensors that a mask reads for the first pair of its first head."""
+        if is_empty(problem):
+            return
+        mask, noticing = problem.mask.at((0,) * (len(problem.batch) + 1)), _Noticing()
+        pair = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
+        with plain_arithmetic():
+            with noticing:
+                mask.visible(*pair)
+            self.note(noticing.used.values())
+            mask.visible(*pair)  # shows which of them it writes to
+        self.settle()
+
+    def settle(self) -> None:
+        """Forget the tensors that were written to until now, by the function itself."""
+        self._copies = [(x, n, copy) for x, n, copy in self._copies if x._version == n and _are_equal(x, copy)]
+
+    def have_changed(self) -> bool:
+        """Whether any number has changed. Versions would not tell of writes through `data` or NumPy."""
+        return not all(_are_equal(x, copy) for x, _, copy in self._copies)
+
+
+def _are_equal(x: Array, copy: Array) -> bool:
+    is_alike = (x.shape, x.dtype, x.device) == (copy.shape, copy.dtype, copy.device)
+    return is_alike and bool(x.equal(copy) or torch.allclose(x, copy, rtol=0, atol=0, equal_nan=True))
+
+
 class Uses:
     """The tensors that a `score_mod` uses in a forward pass, to notice if they change before the backward pass.
 
@@ -94,21 +132,20 @@ class Uses:
             raise OptionError.of("score_mod", rule, got, remedy)
         self.trained, self.stores = list(noticed.found.values()), noticed.release()
         self._versions = [x._version for x in self.trained]
-        self._copies = [(x, x._version, x.clone()) for x in noticed.used.values() if _is_small_constant(x)]
+        self._constants = Constants()
+        self._constants.note(noticed.used.values())
         self._needed: set[int] = set()
 
     def settle(self) -> None:
         """Note that the forward pass is over. What the function itself has written or cached until now is no change."""
-        self._copies = [(x, version, copy) for x, version, copy in self._copies if x._version == version]
+        self._constants.settle()
         self._needed = self._trained_in_use()
 
     def have_changed(self) -> bool:
         """Whether a tensor was written to, or the function uses another in place of one that is trained."""
-        # a version also changes if equal numbers are written, or another part of the same memory
-        written = ((x, copy) for x, version, copy in self._copies if x._version != version)
         return (
             self._versions != [x._version for x in self.trained]
-            or not all(torch.allclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in written)
+            or self._constants.have_changed()
             or not self._needed <= self._trained_in_use()
         )
 
@@ -117,7 +154,7 @@ class Uses:
 
 
 def _is_small_constant(x: Array) -> bool:
-    is_plain = x.layout == torch.strided and not (may_have_derivative(x) or x.is_inference())
+    is_plain = x.layout == torch.strided and not (may_have_derivative(x) or x.is_inference() or x.is_meta)
     return is_plain and x.numel() <= _MOST_COPIED
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Never, Self, cast
 
 import torch
 
-from cqs.autograd.captured import Uses
+from cqs.autograd.captured import Constants, Uses
 from cqs.autograd.passes import (
     Changing,
     answers_of_some,
@@ -28,6 +28,7 @@ from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask
+from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import leaves_of
 from cqs.second_pass.lse_rounding import is_coarse
@@ -55,6 +56,8 @@ class Options:
         Function of a seed that returns a further mask: the pairs that dropout keeps, or the others.
     answers : dict
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
+    of_mask : Constants
+        The tensors that the mask used in the forward pass, which fills it.
     asks_sinks, asks_bias : bool
         Whether a pass for gradients computes those of the sink logits, and of the bias.
     by_tokens : bool
@@ -66,6 +69,7 @@ class Options:
     uses: Uses | None
     dropout: Callable[[int], Mask] | None = None
     answers: dict[str, str] = field(default_factory=dict)
+    of_mask: Constants = field(default_factory=Constants)
     asks_sinks: bool = False
     asks_bias: bool = False
     by_tokens: bool = False
@@ -172,6 +176,8 @@ class Attention(_Function):
         (x,) = _grouped(arguments, Inputs)
         out, lse = forward(x.q, x.k, x.v, *options.of_pass(x), by_tokens=options.by_tokens)
         options.answers.update(answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v))
+        if parts_of_caller(x.mask):
+            options.of_mask.note_mask(AttentionProblem.of(x.q, x.k, x.v, mask=x.mask))
         if options.uses is not None:
             options.uses.settle()
         return (out, lse, None) if out.dtype == x.q.dtype else (out.to(x.q.dtype), lse, out)
@@ -364,6 +370,8 @@ def _check_unchanged(options: Options, x: Inputs) -> None:
     """Raise an error if the caller's functions no longer do what they did in the forward pass."""
     if options.uses is not None and options.uses.have_changed():
         _refuse_changed("score_mod")
+    if options.of_mask.have_changed():
+        _refuse_changed("mask")
     for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
         if answer != options.answers[name]:
             _refuse_changed(name)

@@ -14,7 +14,7 @@ from cqs.backward import attention_backward, sink_logits_backward
 from cqs.engines import as_engine
 from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask, is_json
-from cqs.masks.samples import sample_of, some_pairs
+from cqs.masks.samples import parts_of_caller, sample_of, some_pairs
 from cqs.problem import AttentionProblem
 from cqs.scores import Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod import leaves_of, made_up
@@ -163,7 +163,7 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
 
 def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> dict[str, str]:
     """Return hashes of what the functions in a mask and a `score_mod` answer for `some_pairs`."""
-    has_functions = isinstance(mask, Mask) and not (mask.has_edges or is_json(mask))
+    has_functions = isinstance(mask, Mask) and (parts_of_caller(mask) or not (mask.has_edges or is_json(mask)))
     if not has_functions and score_mod is None:
         return {}
     problem = AttentionProblem.of(q, k, v, mask=mask)

@@ -39,7 +39,7 @@ class Dense(EvaluatedMask):
     array : array of bool
         NumPy array, memory map, or host array of another library, with a shape that broadcasts to `(*B, H, T, S)`.
         Blocks are read when they are needed, and axes of length 1 are never expanded. Do not change it while a
-        plan that was made of it is in use.
+        plan that was made of it is in use. Nor may PyTorch move a tensor then, as `share_memory_` and queues do.
 
     Raises
     ------
@@ -71,6 +71,7 @@ class Dense(EvaluatedMask):
     @property
     def arrays(self) -> tuple[Booleans, ...]:
         """The array of the mask."""
+        self._renew()
         return (self.array,)
 
     @property

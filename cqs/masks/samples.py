@@ -8,16 +8,24 @@ from math import gcd, prod
 import numpy as np
 
 from cqs.functions.probing import some_tokens
-from cqs.masks.algebra import outline_of
+from cqs.masks.algebra import operands_of, outline_of
+from cqs.masks.arbitrary import Predicate
 from cqs.masks.mask import Mask
 from cqs.masks.runs import merged
 from cqs.types import Integers
 
-__all__ = ["sample_of", "some_heads", "some_pairs"]
+__all__ = ["parts_of_caller", "sample_of", "some_heads", "some_pairs"]
 
 _MOST_HEADS = 8
 _WHOLE_ROWS, _QUERIES_OF_A_ROW = 8, 64  # at most one row in 64 is evaluated, so that this takes little time
 _PAIRS_AT_ONCE = 2048  # so few that PyTorch uses one thread: their number may change last bits
+
+
+def parts_of_caller(mask: object) -> list[Mask]:
+    """Return the parts of a mask that run the caller's code, which may change: each `Predicate`, and other classes."""
+    if isinstance(mask, Predicate) or (isinstance(mask, Mask) and not type(mask).__module__.startswith("cqs.")):
+        return [mask]
+    return [part for operand in operands_of(mask) for part in parts_of_caller(operand)]
 
 
 def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:

@@ -6,7 +6,7 @@ from typing import TypeVar, cast
 
 from cqs.machine import available_cpus
 from cqs.masks import Mask
-from cqs.masks.algebra import operands_of
+from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.schedule.plan import Plan
 from cqs.schedule.scheduler import Scheduler
@@ -34,11 +34,7 @@ def is_cacheable(mask: Mask) -> bool:
     It must not be or contain an array or a function, which could keep a lot of memory alive, or a mask of another
     class, which could change.
     """
-    return _is_ours(mask) and mask.has_edges and not mask.arrays
-
-
-def _is_ours(mask: Mask) -> bool:
-    return type(mask).__module__.startswith("cqs.") and all(map(_is_ours, operands_of(mask)))
+    return not parts_of_caller(mask) and mask.has_edges and not mask.arrays
 
 
 @lru_cache(maxsize=16)
