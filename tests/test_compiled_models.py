@@ -34,7 +34,7 @@ CALLS: dict[str, Callable[..., Any]] = {
     "random mask": lambda q, k, v: cqs.attention(q, k, v, mask=Random(0.5)),
     "backward": gradients,
     "map": lambda q, k, v: cqs.attention_map(q, k, rows=3, columns=4),
-    "autograd": lambda q, k, v: cqs.autograd.attention(q, k, v, dropout_p=0.1, seed=1),
+    "autograd": lambda q, k, v: cqs.autograd.attention(q, k, v, dropout_p=0.1, seed=1, engine=LocalEngine(1)),
 }
 
 
@@ -257,7 +257,7 @@ def test_operators_are_what_they_say() -> None:
     from cqs.autograd import operators
 
     q, k, v = numbers(2, 10, 8), numbers(2, 12, 8), numbers(2, 12, 4)
-    torch.library.opcheck(operators.attention, (q, k, v, None, None, None, [3], [], '{"workers": {"whole": 0}}'))
+    torch.library.opcheck(operators.attention, (q, k, v, *[None] * 4, [3], [], '{"workers": {"whole": 0}}'))
 
 
 def test_an_operator_follows_autocast() -> None:
@@ -271,7 +271,7 @@ def test_an_operator_follows_autocast() -> None:
 def test_the_operators_are_kept_out_of_cuda_graphs() -> None:
     from cqs.autograd import operators  # noqa: F401
 
-    for operator in (torch.ops.cqs.attention, torch.ops.cqs.attention_backward):
+    for operator in (torch.ops.cqs.attention, torch.ops.cqs.attention_backward, torch.ops.cqs.rounding_errors):
         assert torch.Tag.cudagraph_unsafe in operator.default.tags
 
 

@@ -1,42 +1,54 @@
 """Attention with dropout, made of two calls without. Imported on first use, since it needs PyTorch."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import torch
 
 from cqs.autograd.function import Inputs, Options, attend, rounding_errors
+from cqs.autograd.passes import Dropout
 from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.backend.dlpack import converted
-from cqs.masks import Random
 from cqs.types import Array
 
-__all__ = ["with_dropout"]
-
-_SALT = 2**64  # so that dropout is independent of a `Random` mask with the same seed
+__all__ = ["by_two_calls", "with_dropout"]
 
 
 def with_dropout(options: Options, inputs: Inputs, probability: float) -> tuple[Array, Array]:
-    """Return what `attend` does, if each weight is dropped with this probability. Without a seed, one is drawn.
+    """Return what `attend` does, if each weight is dropped with this probability."""
+
+    def attend_to(pairs: Dropout, x: Inputs) -> tuple[Array, Array, Array]:
+        of_pairs = replace(options, dropout=pairs)
+        out, lse = attend(of_pairs, x)
+        return out, lse, rounding_errors(of_pairs, x, lse)
+
+    bias = _widened(inputs.bias) if may_have_derivative(inputs.bias) else inputs.bias  # a constant needs no copy
+    return by_two_calls(attend_to, Inputs(*map(_widened, inputs._replace(bias=None)))._replace(bias=bias), probability)
+
+
+def by_two_calls(
+    attend_to: Callable[[Dropout, Inputs], tuple[Array, Array, Array]], x: Inputs, probability: float
+) -> tuple[Array, Array]:
+    """Return output and log-sum-exp with dropout. Without a seed, one is drawn. PyTorch may trace this function.
 
     One call attends to the keys that are kept, and one to those that are dropped. The first gives weights that sum to
     1. Dropout does not normalise the weights again. So they are multiplied by the share of all weights that they had,
     which follows from the log-sum-exps of both calls, and from their rounding errors.
+
+    `attend_to` returns output, log-sum-exp and its rounding errors. What is differentiated should have at least 32
+    bits, so that the gradients of both calls are added before they are rounded.
     """
-    # the gradients of both calls are added, then rounded; a constant bias needs no copy
-    bias = _widened(inputs.bias) if may_have_derivative(inputs.bias) else inputs.bias
-    x, kept = Inputs(*map(_widened, inputs._replace(bias=None)))._replace(bias=bias), 1 - probability
+    kept = 1 - probability
     if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
         x = x._replace(seed=torch.randint(2**62, (), device="cpu"))
     ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # results that are all 0 would be computed again, with more care
-    to_kept = replace(options, dropout=lambda seed: Random(kept, seed + _SALT)), x._replace(sink_logits=None)
-    to_dropped = replace(options, dropout=lambda seed: ~Random(kept, seed + _SALT)), x._replace(v=ones)
-    out, of_kept = attend(*to_kept)
-    _, of_dropped = attend(*to_dropped)
+    out, of_kept, rest_of_kept = attend_to(Dropout(kept, True), x._replace(sink_logits=None))
+    _, of_dropped, rest_of_dropped = attend_to(Dropout(kept, False), x._replace(v=ones))
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
     top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
-    of_kept = (of_kept - top) + rounding_errors(*to_kept, of_kept)
-    of_dropped = (of_dropped - top) + rounding_errors(*to_dropped, of_dropped)
+    of_kept = (of_kept - top) + rest_of_kept
+    of_dropped = (of_dropped - top) + rest_of_dropped
     share = torch.sigmoid(of_kept - of_dropped.clamp(min=least))[..., None]
     # a row that sees no kept key gives 0 to `share`, even if the gradient of its output is NaN
     return torch.where(share != 0, out * (share / kept), 0), top + _log(of_kept.exp() + of_dropped.exp())

@@ -6,7 +6,7 @@ Three products serve all first and second derivatives. With the Jacobian J of at
 `Gradients` computes w J. The derivative of w J u with respect to the inputs is computed by `Curvature`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, NamedTuple, Never, Self, cast
@@ -16,6 +16,7 @@ import torch
 from cqs.autograd.captured import Constants, Uses
 from cqs.autograd.passes import (
     Changing,
+    Dropout,
     answers_of_some,
     backward,
     forward,
@@ -27,11 +28,9 @@ from cqs.backend.arrays import is_tensor
 from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import hidden_from_checkpoints
-from cqs.masks import Mask
 from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import leaves_of
-from cqs.second_pass.lse_rounding import is_coarse
 from cqs.tangents import Direction, OutputTangents
 from cqs.types import Array
 
@@ -52,8 +51,8 @@ class Options:
         Whether the bias is the table of a `Relative`.
     uses : Uses or None
         The tensors that a `score_mod` uses.
-    dropout : function or None
-        Function of a seed that returns a further mask: the pairs that dropout keeps, or the others.
+    dropout : Dropout or None
+        A further mask: the pairs that dropout keeps, or the others.
     answers : dict
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
     of_mask : Constants
@@ -67,7 +66,7 @@ class Options:
     keywords: dict[str, Any]
     is_relative: bool
     uses: Uses | None
-    dropout: Callable[[int], Mask] | None = None
+    dropout: Dropout | None = None
     answers: dict[str, str] = field(default_factory=dict)
     of_mask: Constants = field(default_factory=Constants)
     asks_sinks: bool = False
@@ -80,12 +79,8 @@ class Options:
 
     def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
-        if self.dropout is None:
-            return Changing(x.mask, x.sink_logits, x.bias, self.is_relative), self.keywords
-        own = AttentionProblem.of(x.q, x.k, x.v, mask=x.mask, is_causal=self.keywords["is_causal"]).mask
-        random = self.dropout(int(x.seed))
-        mask = random if own.hides_nothing else own & random
-        return Changing(mask, x.sink_logits, x.bias, self.is_relative), self.keywords | {"is_causal": False}
+        arguments = Changing(x.mask, x.sink_logits, x.bias, self.is_relative), self.keywords
+        return arguments if self.dropout is None else self.dropout.applied(int(x.seed), x.q, x.k, *arguments)
 
 
 class Inputs(NamedTuple):
@@ -319,8 +314,8 @@ class RoundingErrors(_Function):
     @staticmethod
     def forward(options: Options, lse: Array, *inputs: Any) -> Results:
         """Compute them; see `cqs.second_pass.lse_rounding`."""
-        x, lse = Inputs(*inputs), lse.detach()
-        return (rest_of(lse, x.q, x.k, *options.of_pass(x)) if is_coarse(lse) else torch.zeros_like(lse),)
+        x = Inputs(*inputs)
+        return (rest_of(lse, x.q, x.k, *options.of_pass(x)),)
 
 
 def _keep(ctx: Any, *kept: Any) -> None:

@@ -10,7 +10,9 @@ from typing import Any, Never
 import numpy as np
 import torch
 
-from cqs.autograd.passes import Changing, backward, forward
+from cqs.autograd.dropout import by_two_calls
+from cqs.autograd.function import Inputs
+from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
@@ -23,7 +25,7 @@ from cqs.types import Array
 
 __all__ = ["attend"]
 
-_ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, SymInt[] whole, float[] real, str options"
+_ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, Tensor? seed, SymInt[] whole, float[] real, str options"
 # A CUDA graph cannot hold what the host does during a call: it reads masks, and uploads parts of them
 _TAGS: dict[str, Any] = {"tags": (torch.Tag.cudagraph_unsafe,)} if hasattr(torch.Tag, "cudagraph_unsafe") else {}
 
@@ -37,8 +39,7 @@ _TAGS: dict[str, Any] = {"tags": (torch.Tag.cudagraph_unsafe,)} if hasattr(torch
 def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
     """Compute output and log-sum-exp, in the dtype of sums."""
     _refuse_forward_mode()
-    changing, options = _read(*arguments)
-    return forward(q, k, v, changing, options)
+    return forward(q, k, v, *_read(q, k, *arguments))
 
 
 @torch.library.custom_op(
@@ -52,9 +53,17 @@ def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]
     """Compute the gradients of q, k and v, and those of sink logits and bias that are asked for."""
     _refuse_forward_mode()
     *inputs, asks_sinks, asks_bias = arguments
-    saved, changing, options = inputs[:5], *_read(*inputs[5:])
+    saved, changing, options = inputs[:5], *_read(*inputs[:2], *inputs[5:])
     gradients = backward(dout, dlse, tuple(saved), changing, options, asks_sinks=asks_sinks, asks_bias=asks_bias)
     return [x for x in gradients if x is not None]
+
+
+@torch.library.custom_op(
+    "cqs::rounding_errors", mutates_args=(), schema=f"(Tensor lse, Tensor q, Tensor k, {_ARGUMENTS}) -> Tensor", **_TAGS
+)
+def rounding_errors(lse: Array, q: Array, k: Array, *arguments: Any) -> Array:
+    """Compute the rounding errors of a log-sum-exp, which have no gradient."""
+    return rest_of(lse, q, k, *_read(q, k, *arguments)).contiguous()
 
 
 def _refuse_forward_mode() -> None:
@@ -79,21 +88,26 @@ def _(dout: Array, dlse: Array, q: Array, k: Array, v: Array, *arguments: Any) -
     return [x.new_empty(x.shape) for x in differentiated]
 
 
+@rounding_errors.register_fake
+def _(lse: Array, *arguments: Any) -> Array:
+    return lse.new_empty(lse.shape)
+
+
 def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array, Array]) -> None:
-    q, k, v, mask, sinks, bias, whole, real, text = inputs
+    q, k, v, mask, sinks, bias, seed, whole, real, text = inputs
     ctx.options = whole, real, text
     # in the order of `Attention`, since a checkpoint may compute again by one what it first computed by the other
-    ctx.save_for_backward(*output, q, k, v, sinks, bias, mask)
+    ctx.save_for_backward(*output, q, k, v, sinks, bias, mask, seed)
 
 
 def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
     asks_sinks, asks_bias = ctx.needs_input_grad[4:6]
-    out, lse, q, k, v, sinks, bias, mask = ctx.saved_tensors
-    saved = q, k, v, out, lse, mask, sinks, bias
+    out, lse, q, k, v, sinks, bias, mask, seed = ctx.saved_tensors
+    saved = q, k, v, out, lse, mask, sinks, bias, seed
     gradients = attention_backward(dout, dlse, *saved, *ctx.options, asks_sinks, asks_bias)
     dq, dk, dv, *optional = gradients
     of_bias = optional.pop() if asks_bias else None
-    return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, None, None, None
+    return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, None, None, None, None
 
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
@@ -131,7 +145,7 @@ def attend(
     In that case `cqs.autograd.attention` itself computes it, or says what is wrong with them. This function is traced,
     so invalid numbers raise their errors when the graph runs. `seed` is only for dropout.
     """
-    scale, softcap = _as_float(scale), _as_float(softcap)
+    scale, softcap, dropout_p = _as_float(scale), _as_float(softcap), _as_float(dropout_p)
     are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
     if are_tensors and is_causal_bias(mask):
         mask = as_mask("mask", mask).bind((), 1, q.shape[-2], k.shape[-2])
@@ -146,19 +160,45 @@ def attend(
     elif isinstance(bias, Relative):
         options["is_relative"], bias = True, bias.table
     is_known = not unknown and isinstance(return_lse, bool) and (seed is None or (type(seed) is int and seed >= 0))
-    is_without = engine is None and score_mod is None and not isinstance(dropout_p, bool) and dropout_p == 0
+    is_known &= isinstance(dropout_p, int | float) and not isinstance(dropout_p, bool) and 0 <= dropout_p < 1
     are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
     are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
-    if not (is_known and is_without and are_tensors and _is_plain(options)):
+    if not (is_known and engine is None and score_mod is None and are_tensors and _is_plain(options)):
         return None
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators
     q, k, v = in_autocast(q, k, v)
+    x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
+    out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
+    return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -> tuple[Array, Array]:
+    """Do what `cqs.autograd.dropout.with_dropout` does, by operators."""
+
+    def attend_to(pairs: Dropout, x: Inputs) -> tuple[Array, Array, Array]:
+        arguments = _written(options | {"dropout": (pairs.kept, pairs.shows_kept)}, x)
+        out, lse = attention(x.q, x.k, x.v, *arguments)
+        constants = [y.detach() if isinstance(y, torch.Tensor) else y for y in (lse, x.q, x.k, *arguments)]
+        return out, lse, rounding_errors(*constants)
+
+    def widened(x: Any) -> Any:
+        return x.float() if x is not None and x.dtype in (torch.float16, torch.bfloat16) else x
+
+    q, k, v, sinks, bias, mask, seed = inputs
+    bias = widened(bias) if bias is not None and bias.requires_grad else bias
+    return by_two_calls(
+        attend_to, Inputs(widened(q), widened(k), widened(v), widened(sinks), bias, mask, seed), probability
+    )
+
+
+def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
+    """Return the `_ARGUMENTS` of an operator. A seed that the caller gave may be too large for a tensor."""
     whole: list[int] = []
     real: list[float] = []
+    options, seed = (options | {"seed": x.seed}, None) if isinstance(x.seed, int) else (options, x.seed)
     text = _as_text(_without_numbers(options, whole, real))
-    out, lse = attention(q, k, v, mask, sink_logits, bias, whole, real, text)
-    return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+    return x.mask, x.sink_logits, x.bias, seed, whole, real, text
 
 
 def _as_float(x: Any) -> Any:
@@ -203,9 +243,10 @@ def _without_numbers(value: Any, whole: list[int], real: list[float]) -> Any:
 
 
 def _read(
-    mask: Array | None, sink_logits: Array | None, bias: Any, whole: list[int], real: list[float], text: str
-) -> tuple[Changing, dict[str, Any]]:
-    """Return what `attend` was given."""
+    q: Array, k: Array, mask: Array | None, sink_logits: Array | None, bias: Any, seed: Array | None, whole: list[int],
+    real: list[float], text: str,
+) -> tuple[Changing, dict[str, Any]]:  # fmt: skip
+    """Return the arguments of a pass beside q, k and v, from what is `_written`."""
 
     def with_number(entry: dict[str, Any]) -> Any:
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
@@ -215,4 +256,7 @@ def _read(
     rule, is_relative = options.pop("rule", None), options.pop("is_relative", False)
     slopes, offset = options.pop("slopes", None), options.pop("offset", 0)
     mask = mask if rule is None else mask_from_dict(rule)
-    return Changing(mask, sink_logits, bias if slopes is None else ALiBi(slopes, offset), is_relative), options
+    changing = Changing(mask, sink_logits, bias if slopes is None else ALiBi(slopes, offset), is_relative)
+    if "dropout" not in options:
+        return changing, options
+    return Dropout(*options.pop("dropout")).applied(int(options.pop("seed", seed)), q, k, changing, options)

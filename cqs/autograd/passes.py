@@ -13,16 +13,27 @@ from cqs.backend.dlpack import borrowed
 from cqs.backward import attention_backward, sink_logits_backward
 from cqs.engines import as_engine
 from cqs.graphs import hidden_from_checkpoints
-from cqs.masks import Mask, is_json
+from cqs.masks import Mask, Random, is_json
 from cqs.masks.samples import parts_of_caller, sample_of, some_pairs
 from cqs.problem import AttentionProblem
 from cqs.scores import Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod import leaves_of, made_up
-from cqs.second_pass.lse_rounding import rounding_errors
+from cqs.second_pass.lse_rounding import is_coarse, rounding_errors
 from cqs.tangents import Direction, OutputTangents, Point
 from cqs.types import Array
 
-__all__ = ["Changing", "answers_of_some", "backward", "forward", "gradient_tangents", "output_tangents", "rest_of"]
+__all__ = [
+    "Changing",
+    "Dropout",
+    "answers_of_some",
+    "backward",
+    "forward",
+    "gradient_tangents",
+    "output_tangents",
+    "rest_of",
+]
+
+_SALT = 2**64  # so that dropout is independent of a `Random` mask with the same seed
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +60,31 @@ class Changing:
         fields: tuple[Any, ...] = self.mask, self.sink_logits, self.bias
         mask, sinks, bias = (x.detach() if is_tensor(x) else x for x in fields)
         return {"mask": mask, "sink_logits": sinks, "bias": Relative(bias) if self.is_relative else bias}
+
+
+@dataclass(frozen=True, slots=True)
+class Dropout:
+    """The pairs of one of the two calls in `cqs.autograd.dropout`.
+
+    Parameters
+    ----------
+    kept : float
+        Probability that a weight is kept.
+    shows_kept : bool
+        Whether the call sees the pairs that are kept, or the others.
+    """
+
+    kept: float
+    shows_kept: bool
+
+    def applied(
+        self, seed: int, q: Array, k: Array, changing: Changing, options: dict[str, Any]
+    ) -> tuple[Changing, dict[str, Any]]:
+        """Return the arguments of a pass that sees only these pairs."""
+        own = AttentionProblem.of(q, k, k, mask=changing.mask, is_causal=options["is_causal"]).mask
+        random = Random(self.kept, seed + _SALT)
+        shown = random if self.shows_kept else ~random
+        return replace(changing, mask=shown if own.hides_nothing else own & shown), options | {"is_causal": False}
 
 
 def forward(
@@ -155,7 +191,9 @@ def _numbers(x: Array | None) -> Array | None:
 def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[str, Any]) -> Array:
     """Return the rounding errors of log-sum-exps that `forward` returned; 0 where they do not matter."""
     q, k, lse = (x.detach() for x in (q, k, lse))
-    given = options | changing.options()
+    if not is_coarse(lse):
+        return lse.new_zeros(lse.shape)
+    given = {"engine": None, "score_mod": None} | options | changing.options()  # operators have neither
     problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
     names = "workers", "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
     return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})

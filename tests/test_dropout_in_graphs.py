@@ -1,0 +1,89 @@
+"""Dropout is part of the graphs that PyTorch compiles, exports and traces."""
+
+from functools import partial
+from io import BytesIO
+from typing import Any
+
+import pytest
+
+from cqs.autograd import attention, replace_sdpa
+from cqs.errors import OptionError
+from cqs.masks import SlidingWindow
+from cqs.scores import ALiBi, Relative
+
+torch = pytest.importorskip("torch")
+
+N = 12
+OPTIONS: dict[str, Any] = {  # of a trained tensor (N, N)
+    "causal": lambda w: {"is_causal": True, "bias": w},
+    "seed": lambda w: {"seed": 3, "mask": SlidingWindow(2), "sink_logits": w[0, :2], "bias": ALiBi.standard(2)},
+    "huge seed": lambda w: {"seed": 2**70, "mask": w > 1, "bias": Relative(w.flatten()[: 2 * N - 1])},
+    "coarse lse": lambda w: {"bias": w - 1e9, "workers": 3},
+}
+
+
+def compiled(function: Any, **options: Any) -> Any:
+    torch.compiler.reset()
+    return torch.compile(function, **{"fullgraph": True, "backend": "aot_eager"} | options)
+
+
+def with_gradients(function: Any, *inputs: Any) -> Any:
+    torch.manual_seed(0)
+    out = function(*inputs)
+    return out, torch.autograd.grad(out.square().sum(), inputs)
+
+
+@pytest.mark.parametrize(("name", "dtype"), [*((name, "float32") for name in OPTIONS), ("causal", "float16")])
+def test_one_graph_drops_the_same_weights_as_a_plain_call(name: str, dtype: str) -> None:
+    def layer(q: Any, k: Any, v: Any, w: Any) -> Any:
+        return attention(q, k, v, dropout_p=0.3, **OPTIONS[name](w))
+
+    shapes = (2, N, 4), (1, N, 4), (1, N, 3), (N, N)
+    inputs = [torch.randn(shape, dtype=getattr(torch, dtype), requires_grad=True) for shape in shapes]
+    torch.testing.assert_close(with_gradients(compiled(layer), *inputs), with_gradients(layer, *inputs))
+
+
+class Weights(torch.nn.Module):
+    """With the identity as values, the output is the weights after dropout."""
+
+    def forward(self, v: Any) -> Any:
+        return attention(v.detach(), v.detach(), v, dropout_p=0.5)
+
+
+def exported(v: Any) -> Any:
+    torch.export.save(torch.export.export(Weights(), (v,)), file := BytesIO())
+    return torch.export.load(file).module()
+
+
+def checkpointed(v: Any) -> Any:
+    checkpoint, layer = pytest.importorskip("torch.utils.checkpoint").checkpoint, Weights()
+    return compiled(lambda v: checkpoint(layer, v, use_reentrant=False))
+
+
+@pytest.mark.parametrize("graph_of", [lambda _: compiled(Weights(), dynamic=True), exported, checkpointed])
+def test_each_run_of_a_graph_drops_other_weights_and_its_gradient_the_same(graph_of: Any) -> None:
+    v = torch.eye(N)[None].requires_grad_()
+    graph = graph_of(v)
+    first, second = graph(v), graph(v)
+    assert not torch.equal(first, second)
+    for weights in first, second:
+        torch.testing.assert_close(torch.autograd.grad(weights, v, v.detach())[0], weights.mT)
+
+
+def test_a_transformer_layer_with_its_default_dropout_is_one_graph() -> None:
+    layer, x = torch.nn.TransformerEncoderLayer(8, 2, 8), torch.randn(N, 2, 8, requires_grad=True)
+    with replace_sdpa():
+        torch.testing.assert_close(with_gradients(compiled(layer), x), with_gradients(layer, x))
+
+
+def test_dropout_needs_no_numbers() -> None:
+    with torch._subclasses.FakeTensorMode():
+        out, (gradient,) = with_gradients(Weights(), torch.empty(2, N, 4, requires_grad=True))
+    assert out.shape == gradient.shape == (2, N, 4)
+
+
+@pytest.mark.parametrize("probability", [1.0, -0.1, True, "0.1"])
+def test_a_compiled_call_refuses_what_is_no_probability(probability: Any) -> None:
+    layer = compiled(partial(attention, dropout_p=probability), fullgraph=False)
+    with pytest.raises(OptionError, match="`dropout_p` must"):
+        layer(*torch.ones(3, 1, N, 4))
