@@ -45,12 +45,17 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
 def is_traced_by_torch() -> bool:
     """Whether PyTorch is making a graph of its operators, which would hold the results of other code as constants.
 
-    `torch.jit.trace`, `make_fx` and `torch.export` do that.
+    `torch.jit.trace`, `make_fx` and `torch.export` do that. `FakeTensorMode` counts too: there are no numbers to read.
     """
     torch, tracing = _torch or _find(), sys.modules.get("torch.fx.experimental.proxy_tensor")
     get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
     get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
-    return torch is not None and (torch.jit.is_tracing() or get_mode() is not None)
+    return torch is not None and (torch.jit.is_tracing() or get_mode() is not None or _is_faked(torch))
+
+
+def _is_faked(torch: Any) -> bool:
+    keys = getattr(torch._C, "_TorchDispatchModeKey", None)
+    return keys is not None and torch._C._get_dispatch_mode(keys.FAKE) is not None
 
 
 def is_transformed_by_torch() -> bool:

@@ -370,3 +370,26 @@ def test_what_bypasses_python_changes_the_mask_or_is_refused() -> None:
         torch.utils.dlpack.to_dlpack(mask)
     torch.jit.CompilationUnit("def hide(x):\n    x[..., 1] = -7.0\n").hide(mask)
     assert (carried(mask, 4, 5)[..., 1] == -7).all()
+
+
+def left_padded_loss(has_hook: bool = False) -> Any:
+    huggingface.register()
+    torch.manual_seed(0)
+    config = transformers.GPT2Config(vocab_size=50, n_embd=16, n_layer=1, n_head=2)  # passes its mask by position
+    model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="cqs")
+    if has_hook:
+        model.transformer.h[0].register_full_backward_hook(lambda *_: None)
+    text = torch.arange(10)[None]
+    return model(text, attention_mask=text > 3, labels=text).loss
+
+
+def test_a_backward_hook_keeps_the_rule_and_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    assert left_padded_loss(has_hook=True) == left_padded_loss()
+    mask = causal_mask()
+    assert mask.view_as(mask).cqs_mask is mask.cqs_mask  # if that is an array, all layers share it
+
+
+def test_a_model_runs_without_numbers() -> None:
+    with torch._subclasses.FakeTensorMode():
+        left_padded_loss().backward()

@@ -120,6 +120,10 @@ class MaskCarrier(torch.Tensor):
         """Return this tensor, which has no layout. `generate` asks for that if the cache is static."""
         return self
 
+    def view_as(self, other: Any) -> Any:
+        """Keep the rule in a view of this very tensor, which a layer gets if it has a backward hook."""
+        return self[...] if other is self else super().view_as(other)
+
     @untraced
     def __getitem__(self, index: Any) -> Any:
         cuts = _slices(index, self.ndim)

@@ -59,17 +59,18 @@ def without_blind_rows(out: Array, mask: Any) -> Array:
     return out.where(mask.amax(-1, keepdim=True) > import_module("torch").finfo(mask.dtype).min, 0)
 
 
-def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
+def _carrier(queries: range, keys: range, known: Mask | Array | None = None, /, **arguments: Any) -> Array:
     """Return a tensor without data whose attribute holds the mask of some tokens; its slices have theirs.
 
     Models may slice the tensor along queries or keys. A model that does anything else with it, such as adding it to its
-    own scores, gets the numbers of `eager_mask`, `(B, 1, T, S)`: what every model can use.
+    own scores, gets the numbers of `eager_mask`, `(B, 1, T, S)`: what every model can use. If the mask is `known`, it
+    is not made again.
     """
     import torch
 
     from cqs.huggingface.carrier import MaskCarrier
 
-    mask = _mask(queries, keys, **arguments)
+    mask = _mask(queries, keys, **arguments) if known is None else known
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
     nan = torch.tensor(torch.nan, device=arguments.get("device") or "cpu").to(dtype=arguments.get("dtype"))
     carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
@@ -77,7 +78,8 @@ def _carrier(queries: range, keys: range, **arguments: Any) -> Array:
     carrier.cqs_mask = mask
 
     def part(rows: slice, columns: slice) -> Array:
-        return _carrier(queries[rows], keys[columns], **arguments)
+        tokens = queries[rows], keys[columns]
+        return _carrier(*tokens, mask if tokens == (queries, keys) else None, **arguments)
 
     def numbers() -> Array:
         return _transformers_mask("eager_mask", queries, keys, **arguments)
