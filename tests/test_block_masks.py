@@ -4,6 +4,7 @@ import pickle
 from operator import and_, or_
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -49,7 +50,8 @@ def test_queries_see_the_blocks_of_the_layout(seed: int, size: tuple[int, int], 
     expected = np.broadcast_to(expected, (*BATCH, H, T, S))
     for index in np.ndindex(*BATCH, H):
         assert np.array_equal(mask.at(index).block(range(T), range(S)), expected[index])
-        edges = mask.at(index).edges(np.arange(T))
+        with patch("cqs.masks.blocks._FEW_TURNS", S):  # or a layout that is evaluated would not look for them
+            edges = Blocks(mask.at(index).arrays[0], size).edges(np.arange(T))
         for row, own in zip(expected[index], edges, strict=True):
             assert set(np.flatnonzero(row[1:] != row[:-1]) + 1) <= set(own.tolist())
 

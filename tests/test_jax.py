@@ -362,8 +362,8 @@ def test_numbers_that_are_traced_are_refused(arrays: Arrays) -> None:
         jax.jit(lambda scale: cqs.jax.attention(q, k, v, scale=scale))(0.5)
     with pytest.raises(OptionError, match=r"`lengths` must be numbers that are known, .* or a traced array of bool"):
         jax.jit(lambda n: cqs.jax.attention(q, k, v, mask=KeyLengths(n)))(jnp.array([50, S]))
-    with pytest.raises(BackendError, match="`layout` must hold numbers, got a value that JAX traces; make it outside"):
-        jax.jit(lambda seen: cqs.jax.attention(q, k, v, mask=Blocks(seen, 40)))(jnp.ones((2, 2), bool))
+    with pytest.raises(BackendError, match="`mask` must hold numbers, got a value that JAX traces; call `cqs"):
+        jax.jit(lambda seen: cqs.attention(q, k, v, mask=Blocks(seen, 40)))(jnp.ones((2, 2), bool))
 
 
 def test_arrays_are_refused_when_it_is_traced(arrays: Arrays) -> None:

@@ -64,6 +64,7 @@ def test_gradients_of_float64() -> None:
 
 def test_errors_say_that_a_mask_was_made_of_traced_values() -> None:
     x = jax.numpy.ones((1, 8, 4))
-    for made in (lambda n: cqs.masks.Ranges(0, n[None]), lambda n: cqs.masks.Predicate(lambda b, h, i, j: j < n)):
-        with pytest.raises(cqs.CQSError, match=r"JAX traces.* by NumPy"):
-            jax.jit(lambda n, made=made: cqs.jax.attention(x, x, x, mask=made(n)))(3)
+    with pytest.raises(cqs.CQSError, match=r"JAX traces.* by NumPy"):
+        jax.jit(lambda n: cqs.jax.attention(x, x, x, mask=cqs.masks.Predicate(lambda b, h, i, j: j < n)))(3)
+    with pytest.raises(BackendError, match=r"JAX traces; call `cqs\.jax\.attention`"):
+        jax.jit(lambda n: cqs.attention(x, x, x, mask=cqs.masks.Ranges(0, n)))(3)

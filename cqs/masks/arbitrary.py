@@ -25,7 +25,7 @@ from cqs.pickling import reduce_compactly
 from cqs.storage import Storage, storage_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor"]
+__all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor", "refuse_traced"]
 
 _FEW_ROWS = 64  # of an array whose heads are compared; that is a pass over all of it if they are equal
 
@@ -100,9 +100,7 @@ class Dense(EvaluatedMask):
 
         An array that only hides padding becomes a rule, which takes much less time if there are many batch entries.
         """
-        if is_traced(self.array):
-            remedy = "call `cqs.jax.attention`, which JAX can trace and differentiate"
-            raise BackendError.of("mask", "hold numbers", "a value that JAX traces", remedy)
+        refuse_traced(self.array)
         self._renew()
         full, shape = (*batch, n_heads, n_queries, n_keys), self.array.shape
         if not broadcasts(shape, full):
@@ -277,6 +275,13 @@ def _copies(tokens: Iterable[Integers], device: Any) -> list[Any]:
 def is_traced(array: Any) -> bool:
     """Return whether an array is a value that JAX traces, which has a shape and a dtype, but no numbers yet."""
     return bool(is_jax_array(array)) and isinstance(array, sys.modules["jax"].core.Tracer)
+
+
+def refuse_traced(*arrays: Any) -> None:
+    """Raise a `BackendError` if a mask of traced arrays is to be used. Only `cqs.jax.attention` can wait for them."""
+    if any(map(is_traced, arrays)):
+        remedy = "call `cqs.jax.attention`, which JAX can trace and differentiate"
+        raise BackendError.of("mask", "hold numbers", "a value that JAX traces", remedy)
 
 
 def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:

@@ -1,6 +1,6 @@
 """Block-sparse masks: an array says which blocks of keys the queries of each block see."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from math import prod
@@ -11,9 +11,9 @@ import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.checks import whole_number
-from cqs.errors import BackendError, OptionError, ShapeError
+from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
-from cqs.masks.arbitrary import booleans_of, is_traced
+from cqs.masks.arbitrary import Dense, booleans_of, is_traced, refuse_traced
 from cqs.masks.bands import NoMask
 from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.runs import gap_to_close, runs_around
@@ -25,6 +25,8 @@ __all__ = ["Blocks"]
 
 _LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
 _KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
+_UNUSED_A_TURN = 8  # rows are padded to the most edges; 4 to 12 unused ones take the time of one (Zen 3)
+_AT_ONCE = 1 << 18  # entries of a layout in which edges are looked for
 _FEW_TURNS = 32  # edges of a row that never take long
 _COLUMNS_A_SEGMENT = 8  # of a layout, that are summed in the time that counting takes for a query or an edge
 
@@ -39,7 +41,7 @@ class Blocks(Mask):
     ----------
     layout : array of bool
         Array that is True where the queries of a block see the keys of another. Its shape must broadcast to
-        `(*B, H, ceil(T / size), ceil(S / size))`. It is copied.
+        `(*B, H, ceil(T / size), ceil(S / size))`. It is copied. For `cqs.jax.attention`, it may be traced.
     size : int or pair of int
         Number of tokens of a block, or its numbers of queries and of keys. The last blocks may have fewer.
 
@@ -70,19 +72,20 @@ class Blocks(Mask):
     def __post_init__(self) -> None:
         remedy = "compare numbers to make it, as in `top_blocks > 0`"
         layout = booleans_of("layout", self.layout, "(..., blocks of queries, blocks of keys)", remedy)
-        if is_traced(layout):
-            remedy = "make it outside of the traced function, or give an array of all pairs as the mask"
-            raise BackendError.of("layout", "hold numbers", "a value that JAX traces", remedy)
+        object.__setattr__(self, "size", _pair(self.size))
+        if is_traced(layout):  # the mask is made again when it has numbers
+            object.__setattr__(self, "_is_ragged", True)
+            return
         layout = layout.copy()
         layout.flags.writeable = False
         object.__setattr__(self, "layout", layout)
-        object.__setattr__(self, "size", _pair(self.size))
-        object.__setattr__(self, "_turns", _turns_of(layout))
         object.__setattr__(self, "_head_step", repeats_along(layout, -3))
-        per_row = np.count_nonzero(self._turns) / max(prod(layout.shape[:-1]), 1)
+        per_row, n_edges = _count_turns(layout)
         # the queries of a block share its edges; the exponent fits blocks of 1 to 64 queries
-        most = layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN
-        object.__setattr__(self, "_is_ragged", bool(per_row > max(most, _FEW_TURNS)))
+        most = max(layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN, _FEW_TURNS)
+        most_padded = most if self.size == (1, 1) else _UNUSED_A_TURN * most  # `Dense` is faster than evaluating
+        object.__setattr__(self, "_is_ragged", per_row > most or n_edges > most_padded)
+        object.__setattr__(self, "_turns", _turns_of(layout, 0 if self._is_ragged else n_edges))
 
     @property
     def arrays(self) -> tuple[Booleans, ...]:
@@ -119,6 +122,10 @@ class Blocks(Mask):
         assert isinstance(self.size, tuple)
         return self.size
 
+    def n_blocks(self, n_queries: int, n_keys: int) -> tuple[int, int]:
+        """Return the numbers of blocks of queries and of keys."""
+        return -(-n_queries // self._sizes[0]), -(-n_keys // self._sizes[1])
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""
         place = index_before_broadcast(index, self.lead)
@@ -126,12 +133,15 @@ class Blocks(Mask):
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last two axes to all blocks, without a copy. Raise a `ShapeError` if that is not possible."""
-        n_blocks = [-(-n // size) for n, size in zip((n_queries, n_keys), self._sizes, strict=True)]
+        refuse_traced(self.layout)
+        n_blocks = self.n_blocks(n_queries, n_keys)
         full, shape = (*batch, n_heads, *n_blocks), self.layout.shape
         if not broadcasts(shape, full):
             rule = f"broadcast to (*B, H, blocks of {self._sizes[0]} queries, blocks of {self._sizes[1]} keys) = {full}"
             remedy = "a last block that is not full counts, and axes of length 1 stand for all"
             raise ShapeError.of("layout", rule, f"shape {shape}", remedy)
+        if self._is_ragged and self.size == (1, 1):  # which compiled code reads itself
+            return Dense(self.layout).bind(batch, n_heads, n_queries, n_keys)
         layout = np.broadcast_to(self.layout, (*self.lead, *n_blocks))
         return self._with(layout, np.broadcast_to(self._turns, (*layout.shape[:-1], self._turns.shape[-1])))
 
@@ -168,6 +178,7 @@ class Blocks(Mask):
 
     def edges(self, queries: Integers) -> Integers:
         """Return the first keys of the blocks that are seen if the one before is not, and the other way round."""
+        assert self.has_edges, "they were not looked for"
         turns = self._turns.reshape(self._turns.shape[-2:])[queries // self._sizes[0]]
         return turns * np.int64(self._sizes[1])
 
@@ -209,10 +220,13 @@ class Blocks(Mask):
         (before_rows, after_rows), (before, after) = (
             (part.start % size, -part.stop % size) for part, size in zip((rows, cols), self._sizes, strict=True)
         )
-        n_keys = touched.sum(axis=-1, dtype=np.int64) * self._sizes[1]  # of each row of blocks
-        n_keys -= touched[..., 0] * before + touched[..., -1] * after
-        n_pairs = n_keys.sum() * self._sizes[0] - (n_keys[..., 0] * before_rows + n_keys[..., -1] * after_rows).sum()
-        return int(n_pairs)
+
+        def n_keys(part: Booleans) -> int:
+            n_blocks, n_first, n_last = (int(np.count_nonzero(x)) for x in (part, part[..., 0], part[..., -1]))
+            return n_blocks * self._sizes[1] - n_first * before - n_last * after
+
+        left_out = n_keys(touched[..., 0, :]) * before_rows + n_keys(touched[..., -1, :]) * after_rows
+        return n_keys(touched) * self._sizes[0] - left_out
 
     def counts_before(self, rows: range, cols: range, cuts: Integers) -> Integers:
         """Count the layouts of all heads together, if there are many."""
@@ -251,15 +265,28 @@ def _pair(size: Any) -> tuple[int, int]:
     return n_queries, n_keys
 
 
-def _turns_of(layout: Booleans) -> npt.NDArray[np.int32]:
-    """Return where each row of blocks begins or ceases to see keys, `(..., rows, n)`, counted in blocks.
+def _differences(layout: Booleans) -> Iterator[tuple[int, Booleans]]:
+    """Yield some rows of all heads at a time: the number of the first, and whether each block differs from the next."""
+    rows = layout.reshape(prod(layout.shape[:-1]), layout.shape[-1])
+    step = max(_AT_ONCE // max(layout.shape[-1], 1), 1)
+    for first in range(0, len(rows), step):
+        yield first, np.diff(rows[first : first + step])
 
-    n is the same for all rows; those that have fewer such places end with zeros.
-    """
-    *lead, n_blocks = layout.shape
-    differs = (layout[..., 1:] != layout[..., :-1]).reshape(prod(lead), max(n_blocks - 1, 0))
-    n_turns = np.count_nonzero(differs, axis=1)
-    rows, places = np.nonzero(differs)
-    turns = np.zeros((len(differs), n_turns.max(initial=0)), np.int32)
-    turns[rows, np.arange(len(rows)) - np.repeat(np.cumsum(n_turns) - n_turns, n_turns)] = places + 1
-    return turns.reshape(*lead, turns.shape[1])
+
+def _count_turns(layout: Booleans) -> tuple[float, int]:
+    """Return at how many places a row of blocks begins or ceases to see keys: on average, and at most."""
+    total = most = 0
+    for _, differs in _differences(layout):
+        n_turns = np.bitwise_count(np.packbits(differs, axis=1)).sum(axis=1)
+        total, most = total + int(n_turns.sum()), max(most, int(n_turns.max()))
+    return total / max(prod(layout.shape[:-1]), 1), most
+
+
+def _turns_of(layout: Booleans, n: int) -> npt.NDArray[np.int32]:
+    """Return these places, `(..., rows, n)`, counted in blocks. Rows that have fewer than n end with zeros."""
+    turns = np.zeros((prod(layout.shape[:-1]), n), np.int32)
+    for first, differs in _differences(layout) if n else ():
+        rows, places = np.divmod(np.flatnonzero(differs), differs.shape[1])
+        n_turns = np.bincount(rows)
+        turns[first + rows, np.arange(len(rows)) - np.repeat(np.cumsum(n_turns) - n_turns, n_turns)] = places + 1
+    return turns.reshape(*layout.shape[:-1], n)

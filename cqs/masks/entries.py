@@ -55,7 +55,8 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
         try:
             values = values.tolist()
         except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
-            rule, remedy = "be numbers that are known", "give them as NumPy's, or a traced array of bool as the mask"
+            rule = "be numbers that are known"
+            remedy = "give them as NumPy's, or a traced array of bool as the mask; in JAX, `Ranges` may be traced too"
             raise OptionError.of(name, rule, type(values).__name__, remedy) from None
     if isinstance(values, Mapping | Set):
         remedy = "give a list in the right order, as in `list(counts.values())`"

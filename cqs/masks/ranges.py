@@ -11,7 +11,7 @@ import numpy.typing as npt
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
-from cqs.masks.arbitrary import read_array
+from cqs.masks.arbitrary import is_traced, read_array, refuse_traced
 from cqs.masks.bands import FARTHEST
 from cqs.masks.mask import Mask
 from cqs.masks.runs import MOST_GAP, merged, union_of
@@ -35,7 +35,7 @@ class Ranges(Mask):
     starts, stops : int, or array of int
         First key that each query sees, and the one after the last. Both must broadcast to `(*B, H, T)`, and are copied.
         They may lie before the first key or after the last one. A query whose range is empty has output 0 and
-        log-sum-exp -inf.
+        log-sum-exp -inf. For `cqs.jax.attention`, they may be traced.
 
     Notes
     -----
@@ -64,6 +64,9 @@ class Ranges(Mask):
     @untraced
     def __post_init__(self) -> None:
         starts, stops = _positions("starts", self.starts), _positions("stops", self.stops)
+        if is_traced(starts) or is_traced(stops):  # the mask is made again when they have numbers
+            self._set(starts, stops, 1)
+            return
         try:
             bounds = np.stack(np.broadcast_arrays(starts, stops))  # a copy
         except ValueError:
@@ -79,8 +82,8 @@ class Ranges(Mask):
 
     @property
     def _bounds(self) -> tuple[Integers, Integers]:
-        assert isinstance(self.starts, np.ndarray)
-        assert isinstance(self.stops, np.ndarray)
+        assert not isinstance(self.starts, int)
+        assert not isinstance(self.stops, int)
         return self.starts, self.stops
 
     @property
@@ -114,6 +117,7 @@ class Ranges(Mask):
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last axis to T, without a copy. Raise a `ShapeError` if the shape does not broadcast."""
+        refuse_traced(*self._bounds)
         shape, full = self._bounds[0].shape, (*batch, n_heads, n_queries)
         if not broadcasts(shape, full):
             remedy = "axes of length 1 stand for all; for batch entries with one range for all heads add one of those"
@@ -173,13 +177,15 @@ class Ranges(Mask):
 
 
 def _positions(name: str, values: Any) -> Integers:
-    """Return whole numbers as an array of int64, limited to what is farther than any token."""
+    """Return whole numbers as an array of int64, limited to what is farther than any token; traced ones as is."""
     if isinstance(values, int):  # of any size
         values = max(min(values, FARTHEST), -FARTHEST)
-    numbers = np.atleast_1d(read_array(name, values))
+    numbers = values if is_traced(values) else np.atleast_1d(read_array(name, values))
     if numbers.dtype.kind not in "iu" and numbers.size:
         remedy = "as in `np.searchsorted(times, times - 3600)`, or `array.astype(int)`"
         raise OptionError.of(name, "be whole numbers, one for each query", f"{numbers.dtype}", remedy)
+    if is_traced(numbers):
+        return numbers
     if numbers.dtype == np.uint64:
         numbers = np.minimum(numbers, np.uint64(FARTHEST))
     positions: Integers = np.clip(numbers.astype(np.int64), -FARTHEST, FARTHEST)

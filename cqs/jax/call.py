@@ -1,9 +1,9 @@
-"""Attention that JAX can trace, differentiate and vectorise. This library computes it in main memory."""
+"""Attention as a callback of JAX, with its own gradients."""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, lru_cache, partial
-from typing import Any, NamedTuple, Never
+from typing import Any, Never
 
 import numpy as np
 import numpy.typing as npt
@@ -12,14 +12,14 @@ import cqs.api
 from cqs.backend.arrays import is_of_jax
 from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
 from cqs.backward import attention_backward, sink_logits_backward
-from cqs.broadcasting import broadcasts, unexpanded
+from cqs.broadcasting import unexpanded
 from cqs.checks import refuse_ref, true_or_false
-from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError, refuse_unknown
-from cqs.masks import And, Causal, Dense, Mask, Predicate
-from cqs.masks.algebra import operands_of
-from cqs.masks.arbitrary import is_traced, read_array
+from cqs.errors import BackendError, CQSError, DTypeError, OptionError, refuse_unknown
+from cqs.jax.operands import Recipe, changeable, of_rank, with_arrays, without_arrays
+from cqs.masks import And, Causal, Mask, Predicate
+from cqs.masks.arbitrary import is_traced
 from cqs.masks.conversion import as_mask
-from cqs.masks.samples import parts_of_caller, sample_of
+from cqs.masks.samples import sample_of
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
@@ -56,12 +56,13 @@ def attention(
         other way round.
     workers, memory, is_causal, scale, softcap, strategy
         As in `cqs.attention`. `memory` is the limit for each of the two passes. It does not count the float32
-        output that is saved for the gradients of 16-bit arrays. The values are fixed when the function is traced.
+        output that is saved for the gradients of 16-bit arrays, nor the copies of all arrays and results that JAX makes
+        for a callback. The values are fixed when the function is traced.
     mask : Mask, or array of bool that broadcasts to `(*B, H, T, S)`
         Which keys each query sees. An array may be traced, and combined with other masks, as in
-        `SlidingWindow(512) & array`, or with `is_causal`. Other masks are fixed when the function is traced, but a
-        `Predicate` is called when it runs. Its answers must not change in between, as by the variable of a loop; some
-        are compared, and a difference raises an error.
+        `SlidingWindow(512) & array`, or with `is_causal`. The arrays of `Ranges` and `Blocks` may be traced, too.
+        Other masks are fixed when the function is traced, but a `Predicate` is called when it runs. Its answers must
+        not change in between, as by the variable of a loop; some are compared, and a difference raises an error.
     bias : array that broadcasts to `(*B, H, T, S)`, `ALiBi` or `Relative`
         Numbers added to the scores. An array, or the table of a `Relative`, is differentiable, and its gradient has its
         shape.
@@ -102,19 +103,19 @@ def attention(
 
     problem = AttentionProblem.of(q, k, v)
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
-    full = {"mask": (*heads, T, S), "bias": (*heads, T, S), "table": (*heads, T + S - 1), "sink_logits": heads}
+    full = {"bias": (*heads, T, S), "table": (*heads, T + S - 1), "sink_logits": heads}
     masks: dict[str, Array] = {}
-    rule = _without_arrays(mask, masks)
+    rule = without_arrays(mask, problem, masks)
     if masks and not isinstance(mask, Mask) and isinstance(is_causal, bool | np.bool_) and is_causal:
-        rule, is_causal = _Combined(And, (Causal(), rule)), False
+        rule, is_causal = Recipe(And, (Causal(), rule)), False
     options: dict[str, Any] = {
         "workers": workers, "memory": memory, "is_causal": is_causal, "strategy": strategy, "mask": rule,
         "scale": _number("scale", scale, "multiply q by it, and give `scale=1`"),
         "softcap": _number("softcap", softcap, "it is fixed when the function is traced"),
         "table" if isinstance(bias, Relative) else "bias": numbers, "sink_logits": sink_logits,
     }  # fmt: skip
-    arrays = {name: _of_rank("mask", x, full["mask"]) for name, x in masks.items()} | {
-        name: _of_rank(name, options.pop(name), full[name])
+    arrays = masks | {
+        name: of_rank(name, options.pop(name), full[name])
         for name in ("bias", "table", "sink_logits")
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
@@ -127,19 +128,12 @@ def attention(
     arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(_needed(name, x))) for name, x in arrays.items()}
     try:
         hash(fixed)
-    except TypeError:  # an option is not hashable, such as a mask that contains an array
+    except TypeError:  # an option is not hashable, such as a mask of the caller's class
         function = _new_differentiable(*fixed)
     else:
         function = _differentiable(*fixed)
     out, lse = function(*varying_alike((q, k, v, arrays)))
     return (out, lse) if return_lse else out
-
-
-class _Combined(NamedTuple):
-    """A combination of masks with names in place of arrays."""
-
-    kind: type[Mask]
-    parts: tuple[Any, ...]
 
 
 def _unwrapped(x: Any) -> Any:
@@ -154,39 +148,10 @@ def _number(name: str, x: Any, remedy: str) -> Any:
     return x.item() if (is_of_jax(x) or isinstance(x, np.ndarray)) and x.ndim == 0 else x
 
 
-def _without_arrays(mask: Any, arrays: dict[str, Array]) -> Any:
-    """Move the arrays of a mask to `arrays`, and put their names in their places. A `Dense` memory map stays."""
-    if isinstance(mask, Dense) and getattr(mask.array, "offset", None) is None:  # the copy of a map has none
-        (mask,) = mask.arrays
-    if is_of_jax(mask) or isinstance(mask, np.ndarray):
-        name = f"mask {len(arrays)}"
-        arrays[name] = mask
-        return name
-    n_before = len(arrays)
-    parts = [_without_arrays(part, arrays) for part in operands_of(mask)]
-    return _Combined(type(mask), tuple(parts)) if len(arrays) > n_before else mask
-
-
-def _with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
-    """Return the mask from what `_without_arrays` made of it."""
-    if isinstance(rule, str) and rule in arrays:
-        return Dense(arrays[rule])
-    if isinstance(rule, _Combined):
-        return rule.kind(*(_with_arrays(part, arrays) for part in rule.parts))
-    return rule
-
-
-def _changeable(rule: Any) -> list[Mask]:
-    """Return the memory maps and `parts_of_caller` in what `_without_arrays` made of a mask."""
-    if parts := rule.parts if isinstance(rule, _Combined) else operands_of(rule):
-        return [mask for part in parts for mask in _changeable(part)]
-    return [rule] if isinstance(rule, Dense) else parts_of_caller(rule)
-
-
 def _samples(rule: Any, problem: AttentionProblem) -> tuple[str, ...]:
-    """Return a sample of the answers of each part that is `_changeable`."""
+    """Return a sample of the answers of each part that is `changeable`."""
     H, T, S = problem.n_heads, problem.n_queries, problem.n_keys
-    return tuple(sample_of(x.bind(problem.batch, H, T, S), (*problem.batch, H), T, S) for x in _changeable(rule))
+    return tuple(sample_of(x.bind(problem.batch, H, T, S), (*problem.batch, H), T, S) for x in changeable(rule))
 
 
 def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
@@ -198,24 +163,12 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
     meshes = jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)
     if all(mesh.size <= 1 for mesh in meshes):
         return
-    for predicate in (x for x in _changeable(rule) if isinstance(x, Predicate)):
+    for predicate in (x for x in changeable(rule) if isinstance(x, Predicate)):
         with ThreadPoolExecutor(1) as thread:  # which has no current mesh, like that of a callback
             call = thread.submit(predicate.function, 0, 0, np.zeros((1, 1), int), np.zeros(1, int))
         if call.exception() is None and is_of_jax(seen := call.result()) and len(seen.devices()) > 1:
             got, remedy = "one that uses an array on a mesh", "convert its tables by `np.asarray`"
             raise OptionError.of("mask", "be a function that computes on one device", got, remedy)
-
-
-def _of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
-    """Add leading axes of length 1 to an array, so that `jax.vmap` can map over it together with q, k and v."""
-    refuse_ref(name, x)
-    if isinstance(x, np.ma.MaskedArray):
-        read_array(name, x)  # refuses it
-    shape = (*[1] * (len(full) - x.ndim), *x.shape)
-    if len(shape) != len(full) or not broadcasts(shape, full):
-        remedy = "give an axis for each of these, or of length 1"
-        raise ShapeError.of(name, f"broadcast to {full}", tuple(x.shape), remedy)
-    return x.reshape(shape)
 
 
 def _needed(name: str, x: npt.NDArray[Any]) -> npt.NDArray[Any]:
@@ -340,7 +293,7 @@ def _gradients(
 def _joined(options: dict[str, Any], arrays: dict[str, Array]) -> dict[str, Any]:
     """Return the options including arrays: those of masks in their places, and a table as a `Relative` bias."""
     joined = options | {name: x for name, x in arrays.items() if not name.startswith("mask")}
-    joined["mask"] = _with_arrays(options["mask"], arrays)
+    joined["mask"] = with_arrays(options["mask"], arrays)
     if "table" in joined:
         joined["bias"] = Relative(joined.pop("table"))
     return joined
