@@ -105,3 +105,13 @@ def test_jax_follows_the_tensor_of_a_mask_to_shared_memory(torch: Any) -> None:
     mask = Dense(tensor)
     tensor.share_memory_().tril_()
     np.testing.assert_array_equal(jax_backward(mask=mask)(), jax_backward(mask=np.tri(N, dtype=bool))())
+
+
+def test_calls_do_not_share_the_copy_of_an_array_that_changed_between_them() -> None:
+    seen = np.tri(N, dtype=bool)
+    first = torch_backward(mask=seen), torch_backward(mask=seen.copy())
+    seen[0, -1] = True
+    second = torch_backward(mask=seen), torch_backward(mask=seen.copy())
+    seen[:] = False
+    for found, expected in first, second:
+        np.testing.assert_array_equal(found(), expected())

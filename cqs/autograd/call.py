@@ -4,19 +4,20 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from copy import deepcopy
 from functools import partial
+from importlib import import_module
 from inspect import unwrap
 from typing import Any, Literal, Never, Unpack, overload
 
 import cqs.api
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
-from cqs.backend.arrays import is_tensor, may_have_derivative, viewed_by
+from cqs.autograd.mask_copies import unchanging
+from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
 from cqs.masks import Mask
-from cqs.masks.algebra import operands_of
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
@@ -106,7 +107,8 @@ def attention(
     -------
     out : tensor, `(*B, H, T, E)`
         Output in the dtype of q. The tensors saved for the backward pass are q, k, v, the output in float32 (or
-        float64), and the log-sum-exp. This takes O(T) memory, instead of O(T S) for the attention weights.
+        float64), and the log-sum-exp. This takes O(T) memory, instead of O(T S) for the attention weights. A boolean
+        array that may be written to is saved as a copy, unless `mask` is a bare tensor; layers share that copy.
     lse : tensor, `(*B, H, T)`
         Log-sum-exp before dropout, only with `return_lse=True`. It is float32, or float64 for float64 inputs.
 
@@ -172,7 +174,11 @@ def _attention(
         with hidden_from_checkpoints():
             keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(keywords["engine"], q), is_trained)
     options = Options(keywords, isinstance(bias, Relative), uses, by_tokens=by_tokens)
-    inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), _unchanging(mask), seed)
+    mask = mask if mask is None or (is_tensor(mask) and not is_causal_bias(mask)) else as_mask("mask", mask)
+    has_graph = import_module("torch").is_grad_enabled() and (is_trained or (uses is not None and uses.trained))
+    if has_graph and isinstance(mask, Mask):  # PyTorch itself watches a tensor
+        mask = unchanging(mask)
+    inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), mask, seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
@@ -203,14 +209,3 @@ def _checked_seed(p: float, seed: int | None) -> int | None:
     if fraction("dropout_p", p, "as in `dropout_p=0.1`") == 1:
         raise OptionError.of("dropout_p", "be less than 1, which would drop everything", p, "as in `dropout_p=0.1`")
     return None if seed is None else whole_number("seed", seed, 0, "as in `seed=1`, or leave it out")
-
-
-def _unchanging(mask: Mask | Array | None) -> Mask | Array | None:
-    """Copy the arrays of a mask that the caller could change before the backward pass, except a tensor."""
-    if mask is None or (is_tensor(mask) and not is_causal_bias(mask)):
-        return mask
-    rule = as_mask("mask", mask)
-    if not any(x.flags.writeable for array in rule.arrays for x in viewed_by(array)):
-        return rule
-    parts = operands_of(rule)  # one by one: the copy of a `Predicate` of a method would hold a copy of the whole model
-    return type(rule)(*map(_unchanging, parts)) if parts else deepcopy(rule)
