@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Self, overload
 
 import numpy as np
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.backend.cuda import arrays_device
 from cqs.caching import lazy_property
@@ -70,7 +71,7 @@ class Partial:
     def empty(cls, xp: Namespace, out_shape: tuple[int, ...], dtype: DType, device: object = None) -> Self:
         """Return the identity of `merge`: no key was seen, so out is 0 and lse is -inf."""
         return cls(
-            xp.zeros(out_shape, dtype=dtype, device=device),
+            zeros(xp, out_shape, dtype, device),
             xp.full(out_shape[:-1], -xp.inf, dtype=dtype, device=device),
         )
 

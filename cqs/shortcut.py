@@ -11,8 +11,6 @@ from functools import lru_cache, wraps
 from math import prod
 from typing import Any, TypeVar, cast
 
-import numpy as np
-
 from cqs.backend.arrays import plain_arithmetic, usual_threads
 from cqs.backend.dlpack import plain_views
 from cqs.backend.threads import borrowing_from
@@ -24,6 +22,7 @@ from cqs.masks.algebra import operands_of
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan
 from cqs.schedule.plan_cache import is_cacheable
+from cqs.sources.arrays import allocate_out
 from cqs.types import Array
 
 __all__ = ["forget_shortcuts", "with_shortcut"]
@@ -117,7 +116,7 @@ def _computed(plan: Plan, q: Array, k: Array, v: Array) -> tuple[Array, Array]:
         )  # fmt: skip
         if partial.out.dtype == q.dtype:
             return partial.out, partial.lse
-        out = np.empty(problem.out_shape, q.dtype)
+        out = allocate_out(problem, q)
         if not kernel.round_into(out, partial.out):
             out[...] = partial.out
         return out, partial.lse

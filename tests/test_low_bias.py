@@ -221,7 +221,7 @@ def test_far_tiles_are_put_off_and_then_left_out(bias: str, low_tiles: list[int]
 @pytest.mark.parametrize(("low", "is_copied"), [(-1e4, False), (-1, True)])
 def test_keys_that_are_left_out_reach_no_buffer(name: str, low: float, is_copied: bool, monkeypatch) -> None:
     (dout, q, k, v), bias, mark = inputs("float64"), additive(np.arange(S)[None] < 200, low), 1.2345  # without AMX
-    k[:, 800:], buffers, allocate = mark, [], workspace._aligned
+    k[:, 800:], buffers, allocate = mark, [], workspace.aligned
     out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
 
     def noted(size: int, dtype: np.dtype) -> np.ndarray:
@@ -229,7 +229,7 @@ def test_keys_that_are_left_out_reach_no_buffer(name: str, low: float, is_copied
         buffer[...] = 0
         return buffer
 
-    monkeypatch.setattr(workspace, "_aligned", noted)
+    monkeypatch.setattr(workspace, "aligned", noted)
     arrays = {"attention": (q, k, v), "attention_backward": (dout, q, k, v, out, lse), "attention_map": (q, k, lse)}
     getattr(cqs, name)(*arrays[name], bias=bias)
     assert any(mark in buffer for buffer in buffers) == is_copied

@@ -25,7 +25,7 @@ from cqs.backend.subnormals import are_lost, with_subnormals
 from cqs.checks import refuse_ref
 from cqs.errors import BackendError
 from cqs.machine import available_cpus
-from cqs.schedule.block_sizes import MERGE_BLOCK
+from cqs.schedule.block_sizes import LINE_BYTES, MERGE_BLOCK
 from cqs.schedule.stacks import stack_cuts
 from cqs.types import Array, DType, Namespace
 
@@ -213,11 +213,11 @@ def can_replace(array: Array, rows: Array) -> bool:
 
 
 def can_adopt(array: Array) -> bool:
-    """Whether this is a writeable NumPy array in C order, which keeps no other memory alive than its own."""
+    """Whether this is a writeable NumPy array in C order, which keeps at most a line of other memory alive."""
     if not isinstance(array, np.ndarray):
         return False
     base = array if array.base is None else array.base
-    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes == array.nbytes
+    is_own = isinstance(base, np.ndarray) and base.flags.owndata and base.nbytes <= array.nbytes + LINE_BYTES
     return is_own and array.flags.writeable and array.flags.c_contiguous
 
 

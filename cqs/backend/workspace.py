@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from cqs.backend.allocation import aligned
 from cqs.schedule.block_sizes import LINE_BYTES
 
 __all__ = ["Workspace"]
@@ -27,7 +28,7 @@ class Workspace:
         size, key = prod(shape), (name, dtype.str)
         if key not in self._buffers or self._buffers[key].size < size:
             self._buffers.pop(key, None)  # free the old buffer before allocating the larger one
-            self._buffers[key] = _aligned(max(size, most), dtype)
+            self._buffers[key] = aligned((max(size, most),), dtype)
         return self._buffers[key][:size].reshape(shape)
 
     def buffers(self, name: str, sizes: Sequence[int], dtype: np.dtype[Any]) -> list[npt.NDArray[Any]]:
@@ -40,10 +41,3 @@ class Workspace:
     def clear(self) -> None:
         """Free all buffers."""
         self._buffers.clear()
-
-
-def _aligned(size: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Allocate numbers from the start of a cache line on. NumPy does not, and vectors across two lines are slow."""
-    numbers = np.empty(size + LINE_BYTES // dtype.itemsize, dtype)
-    first = -numbers.ctypes.data % LINE_BYTES // dtype.itemsize
-    return numbers[first : first + size]

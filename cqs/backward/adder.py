@@ -4,6 +4,7 @@ from functools import partial
 
 import numpy as np
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, plain_arithmetic
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
@@ -41,7 +42,7 @@ class GradientAdder:
     ) -> None:
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
-        self._zeros = partial(self._xp.zeros, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
+        self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
         self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
         self._gradients = into  # or None until they are needed

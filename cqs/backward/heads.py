@@ -5,6 +5,7 @@ from typing import Protocol
 
 import numpy as np
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import dtype_of, namespace_of, plain_arithmetic
 from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
@@ -71,7 +72,7 @@ def differentiate_heads(
     dtype = dtype_of(xp, DTYPES[dtype_name(rows.q)].accumulator)
     *batch, H, n_rows, D = rows.q.shape
     G = chunks[0].k.shape[-3]
-    dq = xp.zeros((*batch, H, n_rows, D), dtype=dtype, device=rows.q.device)
+    dq = zeros(xp, (*batch, H, n_rows, D), dtype, rows.q.device)
 
     def work(item: tuple[tuple[int, ...], int], space: Workspace) -> None:
         b, g = item

@@ -24,6 +24,7 @@ from collections.abc import Callable, Sequence
 from math import prod
 from typing import NamedTuple
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import namespace_of
 from cqs.backend.threads import advance, raise_if_stopped
 from cqs.backend.workspace import Workspace
@@ -102,7 +103,7 @@ def differentiate(
     xp = namespace_of(q=rows.q)
     *lead, n_rows, _ = rows.q.shape
     for_q, for_scores = split_scale(scale)
-    dq = xp.zeros(rows.q.shape, dtype=dtype, device=rows.q.device)
+    dq = zeros(xp, rows.q.shape, dtype, rows.q.device)
     lse_of_rows = unseeing(xp, rows.lse)
     most_rows, most_columns = blockwise_block(block_bytes)
     arrays = Blocks(xp, space or Workspace())

@@ -11,6 +11,7 @@ from math import prod
 
 import numpy as np
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backend.workspace import Workspace
@@ -122,7 +123,7 @@ class Call:
     @lazy_property
     def dq(self) -> Array:
         """Gradients of the queries."""
-        return np.zeros(self.rows.q.shape, self.dtype)
+        return zeros(np, self.rows.q.shape, self.dtype)
 
     @lazy_property
     def shape(self) -> CallShape:

@@ -6,6 +6,7 @@ from math import prod
 
 import numpy as np
 
+from cqs.backend.allocation import empty
 from cqs.backend.arrays import namespace_of
 from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
@@ -85,7 +86,7 @@ def _differentiate_heads(
     threads: int,
 ) -> Array:
     """Call `kernel` once for each head, with one thread each."""
-    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
+    dq = empty(namespace_of(q=rows.q), rows.q.shape, gradients[0].k.dtype, rows.q.device)
     regions = StackRegions(region, heads)
 
     def add(head: Stack, kv_head: Stack, sums: Array | None, _: Workspace) -> None:
@@ -109,7 +110,7 @@ def _differentiate_entries(
     threads: int,
 ) -> Array:
     """Call `kernel` once for each batch entry: with one thread each, and the last few with teams of threads."""
-    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
+    dq = empty(namespace_of(q=rows.q), rows.q.shape, gradients[0].k.dtype, rows.q.device)
 
     def add(b: tuple[int, ...], _: Workspace, threads: int) -> None:
         of_keys = (keys_of_head(some, b) for some in (chunks, gradients))

@@ -5,6 +5,7 @@ from itertools import product
 from math import prod
 from typing import TypeVar
 
+from cqs.backend.allocation import empty
 from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
@@ -30,7 +31,7 @@ def differentiate_stacks(
     threads: int, block_bytes: int, heads: HeadBlock | None, bias_sums: Array | None,
 ) -> Array:  # fmt: skip
     """Compute what `cqs.backward.per_head.differentiate_per_head` computes, by array code."""
-    dq = namespace_of(q=rows.q).empty(rows.q.shape, dtype=gradients[0].k.dtype, device=rows.q.device)
+    dq = empty(namespace_of(q=rows.q), rows.q.shape, gradients[0].k.dtype, rows.q.device)
     regions = StackRegions(region, heads)
 
     def add(stack: Stack, of_keys: Stack, sums: Array | None, space: Workspace) -> None:

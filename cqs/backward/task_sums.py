@@ -2,6 +2,7 @@
 
 from itertools import accumulate, pairwise
 
+from cqs.backend.allocation import zeros
 from cqs.backend.arrays import dtype_of, namespace_of
 from cqs.backward.bias import BiasShape
 from cqs.kernels import KeyChunk
@@ -40,7 +41,7 @@ class TaskSums:
     def zeros(self, shape: tuple[int, ...], like: Array) -> Array:
         """Return new sums, of the library and device of an array."""
         xp = namespace_of(like=like)
-        return xp.zeros(shape, dtype=dtype_of(xp, self._dtype), device=like.device)
+        return zeros(xp, shape, dtype_of(xp, self._dtype), like.device)
 
     def next_of_bias(self, bundle: Bundle, like: Array) -> Array | None:
         """Return the sums of the bias for the next bundle. All bundles share those of a `Relative`."""

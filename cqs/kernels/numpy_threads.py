@@ -15,6 +15,7 @@ from typing import Self
 
 import numpy as np
 
+from cqs.backend.allocation import empty
 from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.caching import BoundedCache, lazy_property
@@ -109,7 +110,7 @@ class Call:
         dtype = np.dtype(DTYPES[dtype_name(q)].accumulator)
         shape = (*q.shape[:-1], chunks[0].v.shape[-1])
         sizes = tuple(chunk.k.shape[-2] for chunk in chunks)
-        result = Partial(*(np.empty(dims, dtype) for dims in (shape, shape[:-1], shape[:-1])))
+        result = Partial(*(empty(np, dims, dtype) for dims in (shape, shape[:-1], shape[:-1])))
         return cls(q, chunks, sizes, scale, region or Region.whole(q.shape[-2], sum(sizes)), result, block_bytes)
 
     def computed(self, threads: int) -> Partial:

@@ -3,6 +3,7 @@
 import numpy as np
 import numpy.typing as npt
 
+from cqs.backend.allocation import empty
 from cqs.backend.arrays import plain_arithmetic
 from cqs.in_order import InOrder
 from cqs.maps.bins import Bins, block_index
@@ -49,7 +50,7 @@ class MapAdder:
         """
         self._results.check_complete()
         with plain_arithmetic():  # small weights may underflow
-            return np.divide(self._sums, self._sizes[:, None], out=np.empty(self._sums.shape, self._dtype))
+            return np.divide(self._sums, self._sizes[:, None], out=empty(np, self._sums.shape, self._dtype))
 
     def _sum(self, result: MapResult) -> None:
         if self._has_one_task and result.sums.shape == self._sums.shape:  # the zeros have taken no memory yet

@@ -5,6 +5,7 @@ from math import prod
 
 from array_api_compat import is_cupy_array
 
+from cqs.backend.allocation import empty
 from cqs.backend.arrays import can_replace, dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
 from cqs.errors import OptionError
 from cqs.pickling import reduce_compactly
@@ -131,4 +132,4 @@ def refuse_overlap(out: Array, out_name: str = "out", /, **arrays: Array) -> Non
 def allocate_out(problem: AttentionProblem, like: Array) -> Array:
     """Allocate an array for the result, with the problem's dtype and the library and device of `like`."""
     xp = namespace_of(like=like)
-    return xp.empty(problem.out_shape, dtype=dtype_of(xp, problem.dtype), device=like.device)
+    return empty(xp, problem.out_shape, dtype_of(xp, problem.dtype), like.device)

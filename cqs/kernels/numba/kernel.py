@@ -16,6 +16,7 @@ from typing import Self
 
 import numpy as np
 
+from cqs.backend.allocation import empty
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backend.workspace import Workspace
@@ -210,7 +211,7 @@ class _Call:
         dtype, q_shape = DTYPES[name].accumulator, (*heads, n_rows, width)
         itemsize = DTYPES[dtype].itemsize
         cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, _pieces(name), MOST_WORK, entries)
-        out, sums = np.empty((*heads, n_rows, kv_shape[-1]), dtype), np.empty((2, *heads, n_rows), dtype)
+        out, sums = empty(np, (*heads, n_rows, kv_shape[-1]), dtype), np.empty((2, *heads, n_rows), dtype)
         return cls(q, chunks, scale, cut, Partial(out, sums[0], sums[1]), is_in_place)
 
     @lazy_property
