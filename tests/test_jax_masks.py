@@ -1,7 +1,5 @@
 """`Ranges` and `Blocks` of arrays that JAX traces."""
 
-import gc
-import weakref
 from typing import Any
 
 import numpy as np
@@ -45,16 +43,15 @@ def test_one_program_computes_outputs_and_gradients_for_all_numbers(made: Any) -
 
 
 def test_bounds_beyond_32_bits_do_not_wrap_around() -> None:
-    np.testing.assert_allclose(attend(Ranges(5 - 2**32, 2**32 + 1)), cqs.attention(X, X, X), atol=1e-6)
+    for made in (lambda n: Ranges(5 - 2**32, n), lambda n: Ranges(n - N, 2**32 + 1)):
+        found = jax.jit(lambda n, made=made: attend(made(n)))(N)
+        np.testing.assert_allclose(found, cqs.attention(X, X, X), atol=1e-6)
 
 
-@pytest.mark.parametrize("name", ["ranges", "blocks"])
-def test_no_program_keeps_a_mask(name: str) -> None:
-    mask = MASKS[name](NUMBERS[0])
-    attend(mask).block_until_ready()
-    array, mask = weakref.ref(mask.arrays[0]), None
-    gc.collect()
-    assert array() is None
+def test_a_known_layout_is_not_analysed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    mask = MASKS["blocks"](NUMBERS[0])
+    monkeypatch.delattr("cqs.masks.blocks._count_turns")
+    np.testing.assert_allclose(jax.jit(lambda: attend(mask))(), cqs.attention(X, X, X, mask=mask), atol=1e-6)
 
 
 @pytest.mark.parametrize(

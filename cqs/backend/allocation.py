@@ -22,12 +22,16 @@ _LEAST_ALIGNED = 1 << 15  # numbers; aligning takes a few microseconds
 
 def empty(xp: Namespace, shape: tuple[int, ...], dtype: DType, device: object = None) -> Array:
     """Do what `xp.empty` does."""
-    return aligned(shape, dtype) if _is_aligned(xp, shape) else xp.empty(shape, dtype=dtype, device=device)
+    return aligned(shape, dtype) if _is_worth_aligning(xp, shape) else xp.empty(shape, dtype=dtype, device=device)
 
 
 def zeros(xp: Namespace, shape: tuple[int, ...], dtype: DType, device: object = None) -> Array:
     """Do what `xp.zeros` does."""
-    return aligned(shape, dtype, np.zeros) if _is_aligned(xp, shape) else xp.zeros(shape, dtype=dtype, device=device)
+    return (
+        aligned(shape, dtype, np.zeros)
+        if _is_worth_aligning(xp, shape)
+        else xp.zeros(shape, dtype=dtype, device=device)
+    )
 
 
 def aligned(shape: tuple[int, ...], dtype: DType, new: Callable[..., npt.NDArray[Any]] = np.empty) -> npt.NDArray[Any]:
@@ -42,5 +46,5 @@ def aligned(shape: tuple[int, ...], dtype: DType, new: Callable[..., npt.NDArray
     return numbers[first : first + size].reshape(shape)
 
 
-def _is_aligned(xp: Namespace, shape: tuple[int, ...]) -> bool:
+def _is_worth_aligning(xp: Namespace, shape: tuple[int, ...]) -> bool:
     return prod(shape) >= _LEAST_ALIGNED and bool(is_numpy_namespace(xp))

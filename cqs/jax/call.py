@@ -57,7 +57,7 @@ def attention(
     workers, memory, is_causal, scale, softcap, strategy
         As in `cqs.attention`. `memory` is the limit for each of the two passes. It does not count the float32
         output that is saved for the gradients of 16-bit arrays, nor the copies of all arrays and results that JAX makes
-        for a callback. The values are fixed when the function is traced.
+        for a callback, nor those inside traced `Ranges` and `Blocks`. Values are fixed when the function is traced.
     mask : Mask, or array of bool that broadcasts to `(*B, H, T, S)`
         Which keys each query sees. An array may be traced, and combined with other masks, as in
         `SlidingWindow(512) & array`, or with `is_causal`. The arrays of `Ranges` and `Blocks` may be traced, too.
@@ -83,8 +83,8 @@ def attention(
     ------
     ShapeError, DTypeError, OptionError, BackendError, QuorumError, BudgetError
         In the cases in which `cqs.attention` raises them, when the function is traced; or if q, k or v is not a JAX
-        array. If `memory` is too small for a backward pass or a vectorised call, JAX raises its own error at run time,
-        which includes this message.
+        array. If `memory` is too small for a backward pass, a vectorised call or the values of a traced mask, JAX
+        raises its own error at run time, which includes this message.
 
     Notes
     -----

@@ -10,12 +10,14 @@ from cqs.checks import refuse_ref
 from cqs.errors import ShapeError
 from cqs.masks import Blocks, Dense, Mask, Ranges
 from cqs.masks.algebra import operands_of
-from cqs.masks.arbitrary import read_array
+from cqs.masks.arbitrary import is_traced, read_array
 from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.types import Array
 
 __all__ = ["Recipe", "changeable", "of_rank", "with_arrays", "without_arrays"]
+
+_AXES = {"starts": "(*B, H, T) = ", "stops": "(*B, H, T) = ", "layout": "(*B, H, blocks of queries, blocks of keys) = "}
 
 
 class Recipe(NamedTuple):
@@ -26,7 +28,10 @@ class Recipe(NamedTuple):
 
 
 def without_arrays(mask: Any, problem: AttentionProblem, arrays: dict[str, Array]) -> Any:
-    """Move the arrays of a mask to `arrays`, and return its `Recipe` if there are any. A `Dense` memory map stays."""
+    """Move the arrays of a mask to `arrays`, and return its `Recipe` if there are any.
+
+    A `Dense` memory map stays. So do `Blocks` and `Ranges` of known numbers, which each callback would analyse again.
+    """
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
 
     def moved(argument: str, x: Array, *lengths: int) -> str:
@@ -38,9 +43,9 @@ def without_arrays(mask: Any, problem: AttentionProblem, arrays: dict[str, Array
         (mask,) = mask.arrays
     if is_of_jax(mask) or isinstance(mask, np.ndarray):
         return Recipe(Dense, (moved("mask", mask, T, S),))
-    if type(mask) is Blocks:
+    if type(mask) is Blocks and is_traced(mask.layout):
         return Recipe(Blocks, (moved("layout", mask.layout, *mask.n_blocks(T, S)), mask.size))
-    if type(mask) is Ranges:
+    if type(mask) is Ranges and any(map(is_traced, mask.arrays)):
         # JAX would wrap int64 around
         starts, stops = (
             x if is_of_jax(x) else unexpanded(x).clip(0, S).astype(np.min_scalar_type(S)) for x in mask.arrays
@@ -73,5 +78,5 @@ def of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
     shape = (*[1] * (len(full) - x.ndim), *x.shape)
     if len(shape) != len(full) or not broadcasts(shape, full):
         remedy = "give an axis for each of these, or of length 1"
-        raise ShapeError.of(name, f"broadcast to {full}", tuple(x.shape), remedy)
+        raise ShapeError.of(name, f"broadcast to {_AXES.get(name, '')}{full}", tuple(x.shape), remedy)
     return x.reshape(shape)

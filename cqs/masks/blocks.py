@@ -25,7 +25,7 @@ __all__ = ["Blocks"]
 
 _LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
 _KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
-_UNUSED_A_TURN = 8  # rows are padded to the most edges; 4 to 12 unused ones take the time of one (Zen 3)
+_MOST_PADDING = 8  # rows are padded to the most edges; 4 to 12 unused ones take the time of one (Zen 3)
 _AT_ONCE = 1 << 18  # entries of a layout in which edges are looked for
 _FEW_TURNS = 32  # edges of a row that never take long
 _COLUMNS_A_SEGMENT = 8  # of a layout, that are summed in the time that counting takes for a query or an edge
@@ -83,7 +83,7 @@ class Blocks(Mask):
         per_row, n_edges = _count_turns(layout)
         # the queries of a block share its edges; the exponent fits blocks of 1 to 64 queries
         most = max(layout.shape[-1] * self._sizes[1] * self._sizes[0] ** 0.75 / _KEYS_PER_TURN, _FEW_TURNS)
-        most_padded = most if self.size == (1, 1) else _UNUSED_A_TURN * most  # `Dense` is faster than evaluating
+        most_padded = most if self.size == (1, 1) else _MOST_PADDING * most  # `Dense` is faster than evaluating
         object.__setattr__(self, "_is_ragged", per_row > most or n_edges > most_padded)
         object.__setattr__(self, "_turns", _turns_of(layout, 0 if self._is_ragged else n_edges))
 
