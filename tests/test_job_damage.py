@@ -54,6 +54,16 @@ def test_a_result_that_lacks_a_byte_is_removed_as_well(qkv: Arrays, job: Path) -
     assert cqs.attention(*qkv, job=job).tobytes() == expected.tobytes()
 
 
+def test_results_of_a_plan_with_another_balance_are_refused(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    x, distances = np.ones((1, 1024, 4), np.float32), np.arange(1, 1024, 2)[:, None] - np.arange(1024)
+    layout = (distances >= 0) & (distances <= 500)
+    layout[-1, ::2] = True
+    cqs.attention(x, x, x, mask=cqs.masks.Blocks(layout, (2, 1)), workers=3, job=job)
+    monkeypatch.setattr("cqs.masks.blocks._MOST_PADDING", 1000)  # as another version might
+    with pytest.raises(SourceError, match="has other tiles than its task"):
+        cqs.attention(x, x, x, mask=cqs.masks.Blocks(layout, (2, 1)), workers=3, job=job)
+
+
 def test_results_of_other_tasks_and_other_jobs_are_none_of_this_one(job: Path) -> None:
     x, y = np.random.default_rng(0).standard_normal((2, 2, 700, 8), dtype=np.float32)  # groups of equal size
     expected = cqs.attention(x, x, x, workers=7, job=job)
@@ -95,12 +105,12 @@ def test_anyone_can_read_a_result(qkv: Arrays, job: Path) -> None:
     ("manifest", "message"),
     [
         ("", "Expecting value"),
-        ("[]", "not in the format cqs.job/4"),
-        ('{"format": "cqs.job/2"}', "not in the format cqs.job/4"),
+        ("[]", "not in the format cqs.job/5"),
+        ('{"format": "cqs.job/2"}', "not in the format cqs.job/5"),
         ("7", "TypeError"),
         ("[" * 100_000, "RecursionError"),
         ('{"format": "cqs.job/9"}', "not in the format"),
-        ('{"format": "cqs.job/4"}', "KeyError"),
+        ('{"format": "cqs.job/5"}', "KeyError"),
         (None, "Permission denied" if IS_WINDOWS else "Is a directory"),
     ],
 )

@@ -22,16 +22,16 @@ _LEAST_ALIGNED = 1 << 15  # numbers; aligning takes a few microseconds
 
 def empty(xp: Namespace, shape: tuple[int, ...], dtype: DType, device: object = None) -> Array:
     """Do what `xp.empty` does."""
-    return aligned(shape, dtype) if _is_worth_aligning(xp, shape) else xp.empty(shape, dtype=dtype, device=device)
+    if _is_worth_aligning(xp, shape):
+        return aligned(shape, dtype)
+    return xp.empty(shape, dtype=dtype, device=device)
 
 
 def zeros(xp: Namespace, shape: tuple[int, ...], dtype: DType, device: object = None) -> Array:
     """Do what `xp.zeros` does."""
-    return (
-        aligned(shape, dtype, np.zeros)
-        if _is_worth_aligning(xp, shape)
-        else xp.zeros(shape, dtype=dtype, device=device)
-    )
+    if _is_worth_aligning(xp, shape):
+        return aligned(shape, dtype, np.zeros)
+    return xp.zeros(shape, dtype=dtype, device=device)
 
 
 def aligned(shape: tuple[int, ...], dtype: DType, new: Callable[..., npt.NDArray[Any]] = np.empty) -> npt.NDArray[Any]:

@@ -6,6 +6,7 @@ import struct
 import zipfile
 import zlib
 from collections.abc import Iterator, Sequence
+from hashlib import sha256
 from itertools import accumulate, pairwise
 from pathlib import Path
 from tokenize import TokenError
@@ -24,6 +25,7 @@ from cqs.worker import TaskResult
 __all__ = ["is_whole", "read_result", "write_result"]
 
 _ARRAYS = ("out", "lse", "rest")
+_TILES = "tiles.sha256"
 # errors that `zipfile` and NumPy raise when they read a damaged file
 _DAMAGED = (
     zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError, OverflowError, RuntimeError, SyntaxError,
@@ -36,7 +38,7 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
 
     The file can be read with `numpy.load`. It has the arrays `out`, `(*B, H, t, E)`, and `lse` and `rest`,
     `(*B, H, t)`, with the rows of all strips concatenated. They are written in small parts. The comment of the archive
-    is `owner`.
+    is `owner`, and its first member is a hash of the tiles.
 
     Raises
     ------
@@ -52,6 +54,7 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
             file.truncate(0)  # a killed run may have left a part
             with zipfile.ZipFile(file, "w") as archive:
                 archive.comment = owner.encode()
+                archive.writestr(zipfile.ZipInfo(_TILES), _hash_of_tiles(result.task))
                 partials = [p.on_host() for p in result.partials]
                 _write(archive, "out", [p.out for p in partials])
                 _write(archive, "lse", [p.lse[..., None] for p in partials], is_vector=True)
@@ -81,6 +84,8 @@ def read_result(path: Path, owner: str, task: Task, changes_scores: bool) -> tup
         with zipfile.ZipFile(path) as archive:
             if archive.comment != owner.encode():
                 raise ValueError("it is the result of another task, or of another job")
+            if archive.read(_TILES) != _hash_of_tiles(task):
+                raise ValueError("it has other tiles than its task, as if another version of cqs had planned it")
             partial = Partial(*(_read(archive, name) for name in _ARRAYS))
         ends = list(accumulate((len(strip.query) for strip in task.strips), initial=0))
         shapes = partial.out.shape, partial.lse.shape, partial.rest.shape
@@ -100,7 +105,7 @@ def is_whole(path: Path, owner: str, is_read: bool = False) -> bool:
     """
     try:
         with zipfile.ZipFile(path) as archive:
-            has_all = set(archive.namelist()) == {f"{name}.npy" for name in _ARRAYS}
+            has_all = set(archive.namelist()) == {_TILES, *(f"{name}.npy" for name in _ARRAYS)}
             return has_all and archive.comment == owner.encode() and not (is_read and archive.testzip())
     except _DAMAGED:
         return False
@@ -108,6 +113,12 @@ def is_whole(path: Path, owner: str, is_read: bool = False) -> bool:
         if error.errno == errno.EINVAL:  # the archive's directory points to before the start of the file
             return False
         raise
+
+
+def _hash_of_tiles(task: Task) -> bytes:
+    """Return a hash of a task's tiles. A manifest says how tokens are cut, but not how tiles were moved for balance."""
+    bounds = [(s.query.start, s.query.stop, keys.start, keys.stop) for s in task.strips for keys in s.keys]
+    return sha256(np.array(bounds, "<i8").tobytes()).hexdigest().encode()
 
 
 def _write(archive: zipfile.ZipFile, name: str, parts: Sequence[npt.NDArray[Any]], is_vector: bool = False) -> None:
