@@ -1,5 +1,6 @@
 """Dropout is part of the graphs that PyTorch compiles, exports and traces."""
 
+import shutil
 from functools import partial
 from io import BytesIO
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 import pytest
 
 from cqs.autograd import attention, replace_sdpa
-from cqs.errors import OptionError
+from cqs.errors import DTypeError, OptionError
 from cqs.masks import SlidingWindow
 from cqs.scores import ALiBi, Relative
 
@@ -87,3 +88,32 @@ def test_a_compiled_call_refuses_what_is_no_probability(probability: Any) -> Non
     layer = compiled(partial(attention, dropout_p=probability), fullgraph=False)
     with pytest.raises(OptionError, match="`dropout_p` must"):
         layer(*torch.ones(3, 1, N, 4))
+
+
+def test_a_compiled_call_refuses_mixed_dtypes() -> None:
+    with pytest.raises(DTypeError):
+        compiled(lambda x: attention(x.half(), x, x, dropout_p=0.2), fullgraph=False)(torch.ones(1, N, 4))
+
+
+def test_second_derivatives_work_under_a_mode_that_makes_no_graph() -> None:
+    x = torch.randn(1, N, 4, requires_grad=True)
+
+    def gradient(x: Any) -> Any:
+        return torch.autograd.grad(attention(x, x, x, dropout_p=0.3).sum(), x, create_graph=True)[0]
+
+    with pytest.importorskip("torch.utils.flop_counter").FlopCounterMode(display=False):
+        found = with_gradients(gradient, x)
+    torch.testing.assert_close(found, with_gradients(gradient, x))
+
+
+@pytest.mark.lengthy
+@pytest.mark.skipif(shutil.which("g++") is None, reason="Inductor needs a C++ compiler")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's own imports
+@pytest.mark.parametrize("name", ["scale", "dropout_p"])
+def test_the_cache_of_inductor_does_not_keep_a_number_that_changes(name: str) -> None:
+    def layer(x: Any, number: float) -> Any:
+        return attention(x, x, x, seed=1, **{name: 1 - number}) * number
+
+    x, graph = torch.randn(1, N, 4), compiled(layer, backend="inductor", dynamic=True)
+    for number in 0.9, 0.5, 0.2:
+        torch.testing.assert_close(graph(x, number), layer(x, number))

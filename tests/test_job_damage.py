@@ -93,7 +93,7 @@ def test_anyone_can_read_a_result(qkv: Arrays, job: Path) -> None:
     plan, found = cqs.plan(*qkv, job=job), []
     worker = Worker.of(plan, ArraySource(*qkv))
     with np.load(job / "results" / "000003.npz") as arrays:
-        assert sorted(arrays) == ["lse", "out", "rest"]
+        assert sorted(arrays) == ["lse", "out", "rest", "tiles.sha256"]
         found = [arrays[name] for name in ("out", "lse", "rest")]
     partials = worker.run(plan.task(3)).partials
     np.testing.assert_array_equal(found[0], np.concatenate([p.out for p in partials], axis=-2))

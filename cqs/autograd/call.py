@@ -19,6 +19,7 @@ from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
 from cqs.masks import Mask
 from cqs.masks.conversion import as_mask, is_causal_bias
+from cqs.masks.samples import parts_of_caller
 from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
@@ -152,7 +153,7 @@ def _attention(
     scale, softcap, score_mod, memory = (keywords[name] for name in ("scale", "softcap", "score_mod", "memory"))
     _check_differentiable(q, k, v, sink_logits, scale, softcap, score_mod)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
-    from cqs.autograd.captured import prepared  # these need PyTorch
+    from cqs.autograd.captured import Constants, prepared  # these need PyTorch
     from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
 
@@ -173,11 +174,12 @@ def _attention(
     if score_mod is not None:  # here, where gradients are on
         with hidden_from_checkpoints():
             keywords["score_mod"], uses = prepared(score_mod, q, problem, as_engine(keywords["engine"], q), is_trained)
-    options = Options(keywords, isinstance(bias, Relative), uses, by_tokens=by_tokens)
     mask = mask if mask is None or (is_tensor(mask) and not is_causal_bias(mask)) else as_mask("mask", mask)
     has_graph = import_module("torch").is_grad_enabled() and (is_trained or (uses is not None and uses.trained))
     if has_graph and isinstance(mask, Mask):  # PyTorch itself watches a tensor
         mask = unchanging(mask)
+    of_mask = Constants() if has_graph and parts_of_caller(mask) else None
+    options = Options(keywords, isinstance(bias, Relative), uses, of_mask=of_mask, by_tokens=by_tokens)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), mask, seed)
     out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)

@@ -82,15 +82,16 @@ class Constants:
         self._copies = [(x, x._version, x.clone()) for x in tensors if _is_small_constant(x)]
 
     def note_mask(self, problem: AttentionProblem) -> None:
-        """Copy the tensors that a mask reads for the first pair of its first head."""
+        """Copy the tensors that a mask reads for the first pair, if they have at most a number per head and token."""
         if is_empty(problem):
             return
         mask, noticing = problem.mask.at((0,) * (len(problem.batch) + 1)), _Noticing()
         pair = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
+        most = prod(problem.batch) * problem.n_heads * (problem.n_queries + problem.n_keys)  # each layer holds a copy
         with plain_arithmetic():
             with noticing:
                 mask.visible(*pair)
-            self.note(noticing.used.values())
+            self.note(x for x in noticing.used.values() if x.numel() <= most)
             mask.visible(*pair)  # shows which of them it writes to
         self.settle()
 

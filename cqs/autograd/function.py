@@ -28,7 +28,6 @@ from cqs.backend.arrays import is_tensor
 from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import hidden_from_checkpoints
-from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import leaves_of
 from cqs.tangents import Direction, OutputTangents
@@ -55,7 +54,7 @@ class Options:
         A further mask: the pairs that dropout keeps, or the others.
     answers : dict
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
-    of_mask : Constants
+    of_mask : Constants or None
         The tensors that the mask used in the forward pass, which fills it.
     asks_sinks, asks_bias : bool
         Whether a pass for gradients computes those of the sink logits, and of the bias.
@@ -68,7 +67,7 @@ class Options:
     uses: Uses | None
     dropout: Dropout | None = None
     answers: dict[str, str] = field(default_factory=dict)
-    of_mask: Constants = field(default_factory=Constants)
+    of_mask: Constants | None = None
     asks_sinks: bool = False
     asks_bias: bool = False
     by_tokens: bool = False
@@ -171,7 +170,7 @@ class Attention(_Function):
         (x,) = _grouped(arguments, Inputs)
         out, lse = forward(x.q, x.k, x.v, *options.of_pass(x), by_tokens=options.by_tokens)
         options.answers.update(answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v))
-        if parts_of_caller(x.mask):
+        if options.of_mask is not None:
             options.of_mask.note_mask(AttentionProblem.of(x.q, x.k, x.v, mask=x.mask))
         if options.uses is not None:
             options.uses.settle()
@@ -365,7 +364,7 @@ def _check_unchanged(options: Options, x: Inputs) -> None:
     """Raise an error if the caller's functions no longer do what they did in the forward pass."""
     if options.uses is not None and options.uses.have_changed():
         _refuse_changed("score_mod")
-    if options.of_mask.have_changed():
+    if options.of_mask is not None and options.of_mask.have_changed():
         _refuse_changed("mask")
     for name, answer in answers_of_some(x.mask, options.keywords["score_mod"], x.q, x.k, x.v).items():
         if answer != options.answers[name]:
@@ -375,7 +374,7 @@ def _check_unchanged(options: Options, x: Inputs) -> None:
 def _refuse_changed(name: str) -> Never:
     rule, got = (
         "not change before gradients are computed",
-        "a function that now has other results, or uses other tensors",
+        "a function that now has other results, or uses other tensors, or one that was written to",
     )
     remedy = "keep what it uses: a copy of a tensor, or a variable as a default value, `width=width` or `w=self.w`"
     raise OptionError.of(name, rule, got, remedy)

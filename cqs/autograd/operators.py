@@ -9,6 +9,7 @@ from typing import Any, Never
 
 import numpy as np
 import torch
+from torch.fx.experimental.symbolic_shapes import guard_scalar
 
 from cqs.autograd.dropout import by_two_calls
 from cqs.autograd.function import Inputs
@@ -17,7 +18,7 @@ from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.graphs import is_transformed_by_torch
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Mask, is_json, mask_from_dict
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.scores import ALiBi, Relative
@@ -168,6 +169,9 @@ def attend(
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators
     q, k, v = in_autocast(q, k, v)
+    is_in_graph = torch.compiler.is_compiling() or is_traced_by_torch()  # under other modes, all derivatives work
+    if dropout_p and not (is_in_graph and q.dtype == k.dtype == v.dtype):
+        return None
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
     out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
@@ -177,7 +181,7 @@ def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -
     """Do what `cqs.autograd.dropout.with_dropout` does, by operators."""
 
     def attend_to(pairs: Dropout, x: Inputs) -> tuple[Array, Array, Array]:
-        arguments = _written(options | {"dropout": (pairs.kept, pairs.shows_kept)}, x)
+        arguments = _written(options | {"dropout": (pairs.probability, pairs.shows_kept)}, x)
         out, lse = attention(x.q, x.k, x.v, *arguments)
         constants = [y.detach() if isinstance(y, torch.Tensor) else y for y in (lse, x.q, x.k, *arguments)]
         return out, lse, rounding_errors(*constants)
@@ -238,7 +242,8 @@ def _without_numbers(value: Any, whole: list[int], real: list[float]) -> Any:
     if isinstance(value, bool | str | None) or (isinstance(value, int) and not -_LARGE <= value < _LARGE):
         return value
     numbers: list[Any] = whole if isinstance(value, int) else real
-    numbers.append(value)
+    # the compiler makes a constant of a float here, and without a guard its cache would use that for other values
+    numbers.append(value if isinstance(value, int) else guard_scalar(value))
     return {"whole" if isinstance(value, int) else "real": len(numbers) - 1}
 
 
@@ -252,7 +257,7 @@ def _read(
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
         return entry if numbers is None else numbers[entry.popitem()[1]]
 
-    options: dict[str, Any] = json.loads(text, object_hook=with_number)
+    options: dict[str, Any] = {"engine": None, "score_mod": None} | json.loads(text, object_hook=with_number)
     rule, is_relative = options.pop("rule", None), options.pop("is_relative", False)
     slopes, offset = options.pop("slopes", None), options.pop("offset", 0)
     mask = mask if rule is None else mask_from_dict(rule)

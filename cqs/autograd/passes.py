@@ -68,13 +68,13 @@ class Dropout:
 
     Parameters
     ----------
-    kept : float
-        Probability that a weight is kept.
+    probability : float
+        Probability that a weight is dropped.
     shows_kept : bool
         Whether the call sees the pairs that are kept, or the others.
     """
 
-    kept: float
+    probability: float
     shows_kept: bool
 
     def applied(
@@ -82,7 +82,7 @@ class Dropout:
     ) -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass that sees only these pairs."""
         own = AttentionProblem.of(q, k, k, mask=changing.mask, is_causal=options["is_causal"]).mask
-        random = Random(self.kept, seed + _SALT)
+        random = Random(1 - self.probability, seed + _SALT)
         shown = random if self.shows_kept else ~random
         return replace(changing, mask=shown if own.hides_nothing else own & shown), options | {"is_causal": False}
 
@@ -127,7 +127,7 @@ def backward(
     dout = torch.zeros_like(out, dtype=q.dtype) if dout is None else dout.to(q.dtype)
     all_options = options | changing.options()
     sinks = all_options.pop("sink_logits")
-    score_mod: Any = all_options.get("score_mod")  # operators have none
+    score_mod: Any = all_options["score_mod"]
     if leaves_of(score_mod):  # with leaves of its own, which get the gradients of this pass
         all_options["score_mod"] = score_mod = replace(score_mod, function=score_mod.function.anew())
     of_sinks = None
@@ -193,7 +193,7 @@ def rest_of(lse: Array, q: Array, k: Array, changing: Changing, options: dict[st
     q, k, lse = (x.detach() for x in (q, k, lse))
     if not is_coarse(lse):
         return lse.new_zeros(lse.shape)
-    given = {"engine": None, "score_mod": None} | options | changing.options()  # operators have neither
+    given = options | changing.options()
     problem = AttentionProblem.of(q, k, k, mask=given["mask"], scale=given["scale"])
     names = "workers", "memory", "engine", "softcap", "bias", "score_mod", "sink_logits"
     return rounding_errors(problem, q, k, lse, **{name: given[name] for name in names})
