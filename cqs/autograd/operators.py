@@ -178,7 +178,7 @@ def attend(
 
 
 def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -> tuple[Array, Array]:
-    """Do what `cqs.autograd.dropout.with_dropout` does, by operators."""
+    """Return output and log-sum-exp with dropout, computed by operators in at least 32 bits."""
 
     def attend_to(pairs: Dropout, x: Inputs) -> tuple[Array, Array, Array]:
         arguments = _written(options | {"dropout": (pairs.probability, pairs.shows_kept)}, x)
@@ -191,9 +191,8 @@ def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -
 
     q, k, v, sinks, bias, mask, seed = inputs
     bias = widened(bias) if bias is not None and bias.requires_grad else bias
-    return by_two_calls(
-        attend_to, Inputs(widened(q), widened(k), widened(v), widened(sinks), bias, mask, seed), probability
-    )
+    q, k, v, sinks = map(widened, (q, k, v, sinks))
+    return by_two_calls(attend_to, Inputs(q, k, v, sinks, bias, mask, seed), probability)
 
 
 def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
