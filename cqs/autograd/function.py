@@ -55,7 +55,7 @@ class Options:
     answers : dict
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
     of_mask : Constants or None
-        The tensors that the mask used in the forward pass, which fills it.
+        The tensors that the mask used in the forward pass, which fills it. None without a graph or a function.
     asks_sinks, asks_bias : bool
         Whether a pass for gradients computes those of the sink logits, and of the bias.
     by_tokens : bool
