@@ -238,7 +238,7 @@ def test_small_blocks_are_evaluated_many_keys_at_a_time() -> None:
     tables = BlockTables(region, [5000], most_keys=10**6, most_bytes=8192)
     widths = np.concatenate([table.pieces[:, 2] for table in tables.steps(range(256))])
     assert widths.sum() == 5000
-    assert widths.max() == 8192 // 256
+    assert widths.max() == 96  # the whole tiles whose bits fit in half a table
 
 
 def test_samples_notice_a_change_in_a_later_head() -> None:

@@ -42,7 +42,9 @@ def test_gradients_do_not_depend_on_what_is_kept(n_bytes: int, monkeypatch: pyte
 
 @pytest.mark.parametrize("mask", [MASK, Predicate(lambda b, h, i, j: (i ^ j) & 1 == 0)], ids=["blocks", "flags"])
 def test_no_more_is_kept_than_allowed(mask: Any) -> None:
-    tables = BlockTables(Region((range(N),), (range(N),), mask=mask.at((0,))), [N], N, 1 << 16)
+    tables = BlockTables(
+        Region((range(N),), (range(N),), mask=mask.at((0,))), [N], N, 1 << (16 if mask.has_edges else 13)
+    )
     parts = [[range(i, i + 16), range(i + 16, i + 32)] for i in range(0, 2048, 32)]
     with tracing():
         shared = SharedTables(tables, 20_000)

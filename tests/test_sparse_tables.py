@@ -32,7 +32,7 @@ def test_blocks_alone_share_large_tables_except_for_one_that_sees_too_much() -> 
 def test_keys_that_only_global_tokens_see_have_no_flags() -> None:
     steps = list(BlockTables(Region.whole(N, N, longformer(N, N)), [N], N, 256 << 10).steps(range(256)))
     assert sum(table.n_keys.sum() for table in steps) == N
-    assert sum(table.hidden.size for table in steps) <= 256 * 4096
+    assert sum(32 * table.words.size for table in steps) <= 256 * 4096
 
 
 @pytest.mark.parametrize(("n_keys", "is_idle"), [(129, True), (130, False)])

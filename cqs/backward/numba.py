@@ -299,7 +299,7 @@ class Call:
         of_bias = (0, 0, 0) if bias_sums is None else place_of(bias_sums, self.variation.region.scores)
         loops.differentiate(
             *self.arrays, self.places, np.array(self.starts), *self.lse_and_delta, *self.factors, items,
-            table.blocks, table.pieces, table.bounds, table.hidden, self.variation.hidden_keys, *self.changes,
+            table.blocks, table.pieces, table.bounds, table.words, self.variation.hidden_keys, *self.changes,
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),

@@ -137,7 +137,7 @@ class _Call:
         while taken[0] < taken[1] or turn[0] < len(units) - 1:
             raise_if_stopped()
             n_rows = loops.sum_weights(
-                *self._arguments, table.blocks, table.pieces, table.bounds, table.hidden, round_.items, units, turn,
+                *self._arguments, table.blocks, table.pieces, table.bounds, table.words, round_.items, units, turn,
                 taken, buffers,
             )  # fmt: skip
             advance(n_rows * table.ends)

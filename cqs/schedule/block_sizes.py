@@ -124,11 +124,16 @@ def numba_block(call: CallShape, block_bytes: int) -> NumbaBlock:
     lanes, table_bytes = numba_lanes(call, block_bytes), numba_table_bytes(call, block_bytes)
     rows, keys = min(lanes, call.n_queries), min(lanes, MOST_NUMBA_KEYS, call.n_keys)
     if _is_evaluated_for_all(call):  # all that a block sees fits in a table, if possible
-        rows = min(rows, max(table_bytes // max(call.n_keys, 1) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
+        rows = min(rows, max(table_bytes // _flag_bytes(call) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     if call.is_shared:  # leave work for every thread
         share = call.n_heads * call.n_queries // _LEAST_ITEMS
         rows = min(rows, max(share // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     return NumbaBlock(rows, min(lanes, rows * call.shared), keys, table_bytes)
+
+
+def _flag_bytes(call: CallShape) -> int:
+    """Return the bytes of a row with a bit for each key. The bits of each chunk begin a new word."""
+    return call.n_keys // 8 + 4 * max(call.n_chunks, 1)
 
 
 def _is_evaluated_for_all(call: CallShape) -> bool:

@@ -8,7 +8,7 @@ multiplied by queries, keys, and output gradients.
 from typing import NamedTuple
 
 import numpy as np
-from numba import boolean, int32, int64, types, void
+from numba import boolean, int32, int64, types, uint32, void
 
 from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LONGEST_VECTOR, MOST_NUMBA_KEYS, PANEL, TILE_KEYS
@@ -260,14 +260,14 @@ _ROOM = types.UniTuple(REAL[::1], 11)
     void(
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], int64[:, :, :, ::1], int64[::1], _OF_ROWS, _OF_ROWS,
         REAL, REAL, REAL, int64[:, ::1], int64[:, ::1], int64[:, ::1], int32[::1],
-        boolean[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
+        uint32[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
         types.UniTuple(REAL[::1], 3), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
         types.UniTuple(int64, 3), REAL[::1], int64,
     )
 )  # fmt: skip
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
-    hidden, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
+    words, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
     head_sums, lanes_a_row,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
@@ -289,7 +289,7 @@ def differentiate(
     items : int64, `(i, 7)`
         Batch entry, key head, first query head, number of query heads, first block and end of the blocks; and the
         address of the head's part of the gradient of a bias, or 0.
-    blocks, pieces, bounds, hidden, hidden_keys, change, of_heads, slopes, tokens
+    blocks, pieces, bounds, words, hidden_keys, change, of_heads, slopes, tokens
         See `cqs.kernels.compiled.loops.attend`, where `pieces` are called `runs`.
     room : tuple of arrays
         Buffers of the sizes that `room_sizes` returns. If the pieces of a block span several calls, its sums stay here
@@ -320,7 +320,7 @@ def differentiate(
     dq_sums = address_of(room[7])
     dk, dv, kept = address_of(sums[0]), address_of(sums[1]), dq_sums + room[7].size // 2 * ITEM
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
-    flags = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts))
+    flags = Flags(address_of(bounds), address_of(words), of_keys, address_of(starts))
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
     width, value_width = padded(depth), padded(value_depth)
     key_sums = KeySums(dk, dv, address_of(sums[2]), n_keys, width, value_width)

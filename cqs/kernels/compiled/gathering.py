@@ -9,6 +9,7 @@ from numba import boolean, int64, types, void
 from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic, register_jitable
 
+from cqs.kernels.numba.flags import BITS
 from cqs.schedule.block_sizes import LINE_BYTES, TILE_KEYS
 
 from .decorators import linked
@@ -18,7 +19,7 @@ from .prefetching import prefetch
 from .reading import ROWS_TYPE, TOKEN_BYTES, copy_row, nth, pitch, read, write
 from .scores import CHANGE_TYPE
 from .vectors import LANES, VECTOR_BYTES, load, store
-from .words import BITS, word_of
+from .words import word_of
 
 __all__ = ["NOT_LISTED", "gathered", "list_keys", "scatter"]
 

@@ -7,10 +7,11 @@ from llvmlite import ir
 from numba import boolean, int64, types, void
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba.tables import BOUNDED, FLAGGED
-from cqs.schedule.block_sizes import PANEL
+from cqs.kernels.numba.flags import WORD_BYTES
+from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED
 
 from .decorators import compiled, linked
+from .flags import hide_flagged, seen_by_flags
 from .number import ITEM, as_real
 from .reading import ROW, TOKEN_BYTES, nth, read, write
 from .vectors import (
@@ -50,7 +51,7 @@ class Flags(NamedTuple):
     """Where a table says which keys the rows see: addresses of arrays, see `attend`."""
 
     bounds: int
-    hidden: int
+    words: int
     hidden_keys: int  # 0 if no keys are hidden from all rows
     starts: int
 
@@ -85,7 +86,7 @@ def tokens_of(keys, first):
 @register_jitable
 def seen_where(kind, place, flags):
     """Return the address of the bounds or flags of a run of keys."""
-    return flags.bounds + place * _BOUND if kind == BOUNDED else flags.hidden + place
+    return flags.bounds + place * _BOUND if kind == BOUNDED else flags.words + place * WORD_BYTES
 
 
 @register_jitable
@@ -186,34 +187,6 @@ def _hide_outside(scores, listed, key, n_keys, n_vectors, between):
             store(where_less(number, first, nothing, score), place)
 
 
-@intrinsic
-def _where_flagged(typing, flags, this, that):
-    """Return `this` in lanes whose flag, one of `LANES` consecutive bytes, is set, and `that` in the others."""
-
-    def generate(_, builder, __, args):
-        kind = ir.VectorType(ir.IntType(8), LANES)
-        flag_bytes = builder.load(pointer(builder, args[0], kind), align=1)
-        return builder.select(builder.icmp_unsigned("!=", flag_bytes, ir.Constant(kind, None)), args[1], args[2])
-
-    return VECTOR_TYPE(int64, VECTOR_TYPE, VECTOR_TYPE), generate
-
-
-@linked(void(*[int64] * 8))
-def _hide_flagged(scores, listed, key, n_keys, hidden, n_rows, lane, n_lanes):
-    """Set scores of a tile to -inf where `hidden`, which has a byte for each key and row, is set."""
-    nothing = spread(_NOTHING)
-    for i in range(n_keys):
-        of_key, row, j = hidden + nth(listed, key + i) * n_rows, lane % n_rows, 0
-        while j < n_lanes:
-            flags, place, n = of_key + row, scores + i * ROW + j * ITEM, 1
-            if row + LANES <= n_rows and j + LANES <= PANEL:  # lanes beyond `n_lanes` have no effect
-                store(_where_flagged(flags, nothing, load(place)), place)
-                n = LANES
-            elif read(flags, np.uint8(0)):
-                write(_NOTHING, place)
-            row, j = row + n if row + n < n_rows else 0, j + n
-
-
 @register_jitable
 def _in_list(keys, number):
     """Return how many keys of a list come before a key of their piece; without a list, its number."""
@@ -228,15 +201,19 @@ def _in_list(keys, number):
 
 @compiled(_EXTENT_TYPE(_KEYS_TYPE, int64, int64, int64, int64))
 def seen_by_lanes(keys, n_rows, lane, n_lanes, between):
-    """Return the minimum and maximum over lanes of the first key that a lane sees, and then of the end of its keys.
+    """Return four numbers of keys: all lanes see those between the inner two, and none sees any beyond the outer two.
 
-    For BOUNDED keys, the bounds of each lane are written to `between`, for `hide`. Otherwise, any key may be seen.
+    For BOUNDED keys, the bounds of each lane are written to `between`, for `hide`.
     """
+    end = keys.first + keys.n
+    if keys.kind == ALL_SEEN or keys.n == 0:
+        return keys.first, keys.first, end, end
     if keys.kind == BOUNDED:
         ends = _spread_bounds(keys.seen_at, n_rows, lane, n_lanes, between)
-        return _in_list(keys, ends[0]), _in_list(keys, ends[1]), _in_list(keys, ends[2]), _in_list(keys, ends[3])
-    end = keys.first + keys.n
-    return keys.first, keys.first, end, end
+    else:
+        first, last = nth(keys.listed, keys.first), nth(keys.listed, end - 1)
+        ends = seen_by_flags(keys.seen_at, first, last + 1, n_rows, lane, n_lanes)
+    return _in_list(keys, ends[0]), _in_list(keys, ends[1]), _in_list(keys, ends[2]), _in_list(keys, ends[3])
 
 
 @register_jitable
@@ -247,10 +224,14 @@ def seen_part(seen, first, end):
 
 
 @register_jitable
+def _is_cut(here, n, seen):
+    return seen[1] > here or seen[2] < here + n
+
+
+@register_jitable
 def hides_any(here, n, keys, seen):
     """Return whether `hide` may change a score."""
-    is_cut = keys.kind == FLAGGED or seen[1] > here or seen[2] < here + n
-    return is_cut or (keys.hidden_at != 0 and is_any_hidden(keys.hidden_at + here, n))
+    return _is_cut(here, n, seen) or (keys.hidden_at != 0 and is_any_hidden(keys.hidden_at + here, n))
 
 
 @linked(void(int64, int64, int64, _KEYS_TYPE, _EXTENT_TYPE, int64, int64, int64, int64))
@@ -258,8 +239,9 @@ def hide(tile, here, n, keys, seen, n_rows, lane, n_lanes, between):
     """Set hidden scores of a tile to -inf. The tile has n keys, from number `here` on."""
     if keys.hidden_at != 0:
         _hide_keys(tile, n, keys.hidden_at + here, -(-n_lanes // LANES))
-    _, most_first, least_end, _ = seen
+    if not _is_cut(here, n, seen):
+        return
     if keys.kind == FLAGGED:
-        _hide_flagged(tile, keys.listed, here, n, keys.seen_at, n_rows, lane, n_lanes)
-    elif most_first > here or least_end < here + n:
+        hide_flagged(tile, keys.listed, here, n, keys.seen_at, n_rows, lane, n_lanes, between)
+    else:
         _hide_outside(tile, keys.listed, here, n, -(-n_lanes // LANES), between)

@@ -37,7 +37,7 @@ class Joined(NamedTuple):
     runs: int  # address of the run of the first key, see `attend`
     skipped: int  # keys of that run before the first key
     bounds: int  # addresses as in `Flags`
-    hidden: int
+    words: int
     hidden_keys: int
     starts: int
 
@@ -68,7 +68,7 @@ def join_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fl
     is_small |= split_last_values(n, block.width, pieces, v_piece, room.v_pieces, room.rows, room.tile)
     first_run = np.int64(runs.ctypes.data) + first * _RUN_BYTES
     joined = Joined(
-        room.k_pieces, k_piece, room.v_pieces, v_piece, n, first_run, skipped, flags.bounds, flags.hidden,
+        room.k_pieces, k_piece, room.v_pieces, v_piece, n, first_run, skipped, flags.bounds, flags.words,
         flags.hidden_keys, flags.starts,
     )  # fmt: skip
     return joined, p, key, is_small
@@ -78,7 +78,7 @@ def join_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fl
 def _keys_of(joined, run, first, n):
     """Return n keys of a run, from number `first` on, without the addresses of keys and values."""
     kind, place = read(run + _KIND, _WHOLE), read(run + _PLACE, _WHOLE)
-    flags = Flags(joined.bounds, joined.hidden, joined.hidden_keys, joined.starts)
+    flags = Flags(joined.bounds, joined.words, joined.hidden_keys, joined.starts)
     seen, hidden = seen_where(kind, place, flags), hidden_where(read(run, _WHOLE), read(run + _FIRST, _WHOLE), flags)
     return Keys(0, 0, 0, 0, 0, 0, first, n, kind, seen, read(run + _TOKEN, _WHOLE), hidden, 0)
 

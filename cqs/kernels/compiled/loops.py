@@ -8,7 +8,7 @@ GIL.
 from typing import NamedTuple
 
 import numpy as np
-from numba import boolean, float64, int32, int64, void
+from numba import boolean, float64, int32, int64, uint32, void
 from numba.extending import register_jitable
 
 from cqs.kernels.numba.scores import Change
@@ -218,13 +218,13 @@ def _attend_item(
 @compiled(
     void(
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1],
-        int64[:, ::1], int32[::1], boolean[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
+        int64[:, ::1], int32[::1], uint32[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
         int64[::1], REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1],
         int64, boolean[::1], int64, int64,
     )
 )  # fmt: skip
 def attend(
-    queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, hidden, hidden_keys, starts,
+    queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, words, hidden_keys, starts,
     change, of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn,
     most_scores, is_left, lanes_a_row, pieces,
 ):  # fmt: skip
@@ -248,11 +248,11 @@ def attend(
         First row and end of the rows, first run and end of the runs.
     runs : int64, `(p, 6)`
         Runs of keys: chunk, first key in it, number of keys, kind (ALL_SEEN, BOUNDED or FLAGGED), offset in `bounds` or
-        `hidden`, token number of the first key. The last is used only by `change`.
+        `words`, token number of the first key. The last is used only by `change`.
     bounds : int32
         For BOUNDED runs, the first key that each row sees, and the end for each row, counted from the run's first key.
-    hidden : bool
-        For FLAGGED runs, which keys are hidden from which rows, `(keys, rows)`.
+    words : uint32
+        For FLAGGED runs, which keys each row sees; see `cqs.kernels.numba.flags`.
     hidden_keys : bool, `(S,)`
         Which keys are hidden from all rows, in addition; empty if none are.
     starts : int64, `(n,)`
@@ -282,7 +282,7 @@ def attend(
     """
     room = _room(room_array, most_lanes, most_keys, queries[0, 5], out.shape[2])
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
-    flags, tokens_at = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts)), address_of(tokens)
+    flags, tokens_at = Flags(address_of(bounds), address_of(words), of_keys, address_of(starts)), address_of(tokens)
     shifts_at = address_of(shifts) if len(shifts) > 0 else 0
     if pieces > 0:
         begin()

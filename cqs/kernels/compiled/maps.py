@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 import numpy as np
-from numba import boolean, float64, int32, int64, types, void
+from numba import boolean, float64, int32, int64, types, uint32, void
 from numba.extending import register_jitable
 
 from cqs.kernels.numba.scores import Change
@@ -149,13 +149,13 @@ def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, fact
     int64(
         int64[:, ::1], int64[:, :, :, ::1], _OF_ROWS, _OF_ROWS, int64[::1], int64[::1], float64[:, :, ::1], REAL, REAL,
         boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], int64, int64, int64[:, ::1],
-        int64[:, ::1], int32[::1], boolean[::1], int64[:, ::1], int64[::1], int64[::1], int64[::1],
+        int64[:, ::1], int32[::1], uint32[::1], int64[:, ::1], int64[::1], int64[::1], int64[::1],
         types.UniTuple(int64, len(Room._fields)),
     )
 )  # fmt: skip
 def sum_weights(
     queries, chunks, lse, rest, row_bins, column_bins, sums, query_factor, factor, hidden_keys, starts, change,
-    of_heads, slopes, tokens, lanes_a_row, most_scores, blocks, runs, bounds, hidden, items, units, turn, taken,
+    of_heads, slopes, tokens, lanes_a_row, most_scores, blocks, runs, bounds, words, items, units, turn, taken,
     buffers,
 ):  # fmt: skip
     """Add weights to the sums of their bins, item by item. Return the number of rows computed, over all heads.
@@ -182,7 +182,7 @@ def sum_weights(
         Fields of a `Room`.
     """
     room, of_keys = Room(*buffers), address_of(hidden_keys) if len(hidden_keys) > 0 else 0
-    flags, n_scores, n_done = Flags(address_of(bounds), address_of(hidden), of_keys, address_of(starts)), 0, 0
+    flags, n_scores, n_done = Flags(address_of(bounds), address_of(words), of_keys, address_of(starts)), 0, 0
     while n_scores < most_scores:
         if taken[0] == taken[1]:
             unit = next_item(address_of(turn))

@@ -13,20 +13,19 @@ from numba import int64, types, void
 from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
 from numba.extending import register_jitable
 
+from cqs.kernels.numba.flags import BITS, WORD_BYTES
 from cqs.schedule.block_sizes import PANEL, TILE_KEYS
 
 from .decorators import linked
-from .number import ITEM, as_real
+from .number import ITEM
 from .reading import ROW, TOKEN_BYTES, padded, read, write
 from .scores import CHANGE_TYPE
-from .vectors import LANES, VECTOR_BYTES, load, spread, store
-from .words import BITS, WORD_BYTES, Columns, are_false, is_read_by_columns, read_columns, where_set, word_of
+from .words import Columns, are_false, bits_before, hide_unset, is_read_by_columns, read_columns, word_of
 
 __all__ = ["WORD_ITEMS", "Shown", "array_hides_all", "hide_by_array", "next_in_band", "shown_by_array", "shown_word"]
 
 _WORD_ROW = PANEL * WORD_BYTES
 WORD_ITEMS = -(-TILE_KEYS // BITS) * _WORD_ROW // ITEM  # size of the buffer for the words of a tile, in numbers
-_NOTHING = as_real(-np.inf)
 
 
 class Shown(NamedTuple):
@@ -46,19 +45,13 @@ def _columns(change, key_token, n_keys):
 
 
 @register_jitable(forceinline=True)
-def _bits_before(end, n):
-    """Return n bits, of which those before number `end` are set."""
-    return (1 << min(max(end, 0), n)) - 1
-
-
-@register_jitable(forceinline=True)
 def _word_of_rules(change, query, key_token, n_keys):
     """Return which of up to 32 keys the band and the sinks show to a query."""
     if change.band_keys == 0 and change.n_sinks == 0:
         return 0
     start = query + change.band_start - key_token
-    in_band = _bits_before(start + change.band_keys, n_keys) & ~_bits_before(start, n_keys)
-    return in_band | _bits_before(change.n_sinks - key_token, n_keys)
+    in_band = bits_before(start + change.band_keys, n_keys) & ~bits_before(start, n_keys)
+    return in_band | bits_before(change.n_sinks - key_token, n_keys)
 
 
 @register_jitable(forceinline=True)
@@ -130,8 +123,4 @@ def hide_by_array(tile, shown, n_lanes):
     """Set hidden scores to -inf, in a tile that begins with the first key of `shown`."""
     for i in range(shown.n if shown.words != 0 else 0):
         word, bit = divmod(shown.first + i, BITS)
-        for n in range(PANEL // LANES):  # a constant, so that the loop is unrolled
-            if n * LANES < n_lanes:
-                words = shown.words + word * _WORD_ROW + n * LANES * WORD_BYTES
-                place = tile + i * ROW + n * VECTOR_BYTES
-                store(where_set(words, bit, load(place), spread(_NOTHING)), place)
+        hide_unset(tile + i * ROW, shown.words + word * _WORD_ROW, bit, n_lanes)

@@ -12,15 +12,17 @@ from numba import boolean, int64, types, void
 from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
+from cqs.kernels.numba.flags import BITS, WORD_BYTES
 from cqs.schedule.block_sizes import PANEL
 
-from .decorators import linked
+from .decorators import linked, of_vectors
+from .number import as_real
 from .reading import nth, read, write
-from .vectors import LANES, VECTOR_TYPE, load_strided, pointer
+from .vectors import LANES, VECTOR_BYTES, VECTOR_TYPE, load, load_strided, pointer, spread, store
 
-__all__ = ["BITS", "WORD_BYTES", "Columns", "are_false", "is_read_by_columns", "read_columns", "where_set", "word_of"]
+__all__ = ["Columns", "are_false", "bits_before", "hide_unset", "is_read_by_columns", "read_columns", "word_of"]
 
-BITS, WORD_BYTES = 32, 4
+_NOTHING = as_real(-np.inf)
 _WORD = ir.IntType(BITS)
 _LEAST_ROWS = 8  # fewer are read faster one by one
 
@@ -46,7 +48,7 @@ def _single_bits(builder, bit, n):
 
 
 @intrinsic
-def where_set(typing, words, bit, this, that):
+def _where_set(typing, words, bit, this, that):
     """Return `this` in lanes whose word, one of `LANES` consecutive ones, has a bit set, and `that` in the others."""
 
     def generate(_, builder, __, args):
@@ -55,6 +57,21 @@ def where_set(typing, words, bit, this, that):
         return builder.select(builder.icmp_unsigned("!=", bits, ones.type(None)), args[2], args[3])
 
     return VECTOR_TYPE(int64, int64, VECTOR_TYPE, VECTOR_TYPE), generate
+
+
+@of_vectors
+def hide_unset(scores, words, bit, n_lanes):
+    """Set the scores of one key to -inf in the lanes whose word does not have this bit set."""
+    for n in range(PANEL // LANES):  # a constant, so that the loop is unrolled
+        if n * LANES < n_lanes:
+            place = scores + n * VECTOR_BYTES
+            store(_where_set(words + n * LANES * WORD_BYTES, bit, load(place), spread(_NOTHING)), place)
+
+
+@register_jitable(forceinline=True)
+def bits_before(end, n):
+    """Return n bits, of which those before number `end` are set."""
+    return (1 << min(max(end, 0), n)) - 1
 
 
 @intrinsic

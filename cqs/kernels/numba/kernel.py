@@ -353,7 +353,7 @@ class _Call:
         size = _room_size(self.dtype, block.lanes, block.keys, self.q.shape[-1], E)
         loops.attend(
             *self.arrays, *self.factors, round_.items, table.blocks, table.pieces, table.bounds,
-            table.hidden, self.cut.variation.hidden_keys, self.starts, *self.changes,
+            table.words, self.cut.variation.hidden_keys, self.starts, *self.changes,
             work.buffer("numba", (size,), out.dtype), block.lanes, block.keys, out.reshape(-1, T, E),
             lse.reshape(-1, T), rest.reshape(-1, T), table.begins, table.ends, round_.turn, self.cut.most_scores,
             is_left, self.cut.variation.lanes_a_row, self.cut.pieces,

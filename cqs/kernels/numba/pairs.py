@@ -8,6 +8,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
+from cqs.kernels.numba.flags import BITS, WORD_BYTES, n_words, words_of
 from cqs.kernels.numba.tables import ALL_SEEN, FLAGGED, Tables
 from cqs.kernels.region import Region
 from cqs.masks import Mask
@@ -20,7 +21,8 @@ _PIECE_BYTES = 160  # temporary bytes for each block of rows and run of keys
 
 def bytes_of_pairs(region: Region, n_blocks: int) -> int:
     """Return the bytes that `table_of_pairs` needs for each mask."""
-    return (region.n_rows + 3 * n_blocks) * region.n_columns + _PIECE_BYTES * n_blocks * len(region.keys)
+    of_row = sum(max(len(keys), WORD_BYTES) for keys in region.keys)  # booleans or words, whichever are larger
+    return region.n_rows * of_row + n_blocks * (3 * region.n_columns + _PIECE_BYTES * len(region.keys))
 
 
 def table_of_pairs(region: Region, masks: Sequence[Mask], blocks: Sequence[range], most_pairs: int) -> Tables:
@@ -29,37 +31,44 @@ def table_of_pairs(region: Region, masks: Sequence[Mask], blocks: Sequence[range
     The runs of keys must be the chunks. At most `most_pairs` are evaluated at a time, or one row.
     """
     n_columns, heights = region.n_columns, np.array(list(map(len, blocks)))
-    places = np.cumsum([0, *heights]) * n_columns  # of the flags of each block, among those of one mask
-    flags = np.empty((len(masks), places[-1]), bool)
+    starts = list(accumulate(map(len, region.keys), initial=0))
+    word_starts = np.cumsum([0, *(n_words(len(keys)) for keys in region.keys)])  # each run begins a new word
+    places = np.cumsum([0, *heights]) * word_starts[-1]  # of the words of each block, among those of one mask
+    words = np.empty((len(masks), places[-1]), np.uint32)
     some, every = np.empty((2, len(masks), len(blocks), n_columns), bool)  # whether some row sees a key, and every row
     for n, rows in enumerate(blocks):
-        hidden = flags[:, places[n] : places[n + 1]].reshape((len(masks), n_columns, len(rows)), copy=False)
-        _evaluate(region, masks, rows, max(most_pairs // max(n_columns, 1), 1), hidden)
-        some[:, n], every[:, n] = ~hidden.all(axis=2), ~hidden.any(axis=2)
-    starts = list(accumulate(map(len, region.keys), initial=0))
+        seen = _evaluated(region, masks, rows, max(most_pairs // max(n_columns, 1), 1))
+        some[:, n], every[:, n] = seen.any(axis=1), seen.all(axis=1)
+        of_block = words[:, places[n] : places[n + 1]].reshape((len(masks), -1, len(rows)), copy=False)
+        for j, (a, b) in enumerate(pairwise(starts)):
+            of_block[:, word_starts[j] : word_starts[j + 1]] = words_of(seen[..., a:b])
     first, n_keys, n_full = np.stack([_hulls(some[..., a:b], every[..., a:b]) for a, b in pairwise(starts)], axis=-1)
     is_piece = n_keys > 0
     of_masks, of_blocks, chunks = np.nonzero(is_piece)
-    first, kinds = first[is_piece], np.where(n_full == n_keys, ALL_SEEN, FLAGGED)[is_piece]
-    at = of_masks * places[-1] + places[of_blocks] + (np.array(starts)[chunks] + first) * heights[of_blocks]
+    kinds = np.where(n_full == n_keys, ALL_SEEN, FLAGGED)[is_piece]
+    n_before = first[is_piece] % BITS * (kinds == FLAGGED)  # such a piece begins with a word
+    first, n_keys = first[is_piece] - n_before, n_keys[is_piece] + n_before
+    at = of_masks * places[-1] + places[of_blocks] + (word_starts[chunks] + first // BITS) * heights[of_blocks]
     tokens = (region.key_starts[0][chunks] + first) * (region.scores is not None)
     cuts = np.cumsum([0, *is_piece.sum(axis=-1).ravel().tolist()])
     ends = np.tile([(rows.start, rows.stop) for rows in blocks], (len(masks), 1))
     return Tables(
         np.column_stack([ends, cuts[:-1], cuts[1:]]).astype(np.int64),
-        np.column_stack([chunks, first, n_keys[is_piece], kinds, at, tokens]).astype(np.int64),
+        np.column_stack([chunks, first, n_keys, kinds, at, tokens]).astype(np.int64),
         np.empty(0, np.int32),
-        flags.reshape(-1),
+        words.reshape(-1),
         begins=True,
         ends=True,
     )
 
 
-def _evaluate(region: Region, masks: Sequence[Mask], rows: range, step: int, hidden: Booleans) -> None:
-    """Write which keys are hidden from which of some rows, `(masks, columns, rows)`, for `step` rows at a time."""
+def _evaluated(region: Region, masks: Sequence[Mask], rows: range, step: int) -> Booleans:
+    """Return which keys some rows see, `(masks, rows, columns)`, by evaluating `step` rows at a time."""
+    seen = np.empty((len(masks), len(rows), region.n_columns), bool)
     for first in range(0, len(rows), step):
-        for seen, of_mask in zip(region.pairs(masks, rows[first : first + step]), hidden, strict=True):
-            np.logical_not(seen.T, out=of_mask[:, first : first + step])
+        for n, of_mask in enumerate(region.pairs(masks, rows[first : first + step])):
+            seen[n, first : first + step] = of_mask
+    return seen
 
 
 def _hulls(some: Booleans, every: Booleans) -> Integers:

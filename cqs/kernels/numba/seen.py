@@ -10,6 +10,7 @@ import numpy as np
 from cqs.backend.threads import raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
+from cqs.kernels.numba.flags import BITS, NO_WORDS, WORD_BYTES, Words, n_words, words_of
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_steps
@@ -19,13 +20,13 @@ from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
 from cqs.schedule.block_sizes import SPAN_BYTES, TILE_KEYS, pairs_at_once
-from cqs.types import Booleans, Integers
+from cqs.types import Integers
 
 __all__ = ["MOST_KEYS", "BlockTables"]
 
 MOST_KEYS = 1 << 22  # of a piece, which are counted in float32
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
-_LEAST_TRIMMED = 16  # columns that are worth a piece of their own to save their flags
+_EVALUATED_ROWS = 32  # at a time, if there are enough keys: NumPy is slow for many short rows
 _MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none
 _LEAST_ASKED_AGAIN = 16  # the same, from which it is worth asking whether rows see contiguous keys of a half
 
@@ -43,8 +44,8 @@ class _Piece(NamedTuple):
         How much the rows see: ALL_SEEN, BOUNDED or FLAGGED.
     bounds : int64, `(2, rows)`, or None
         Keys that each row sees, if BOUNDED; see `Tables`.
-    flags : bool, `(columns, rows)`, or None
-        Which keys are hidden from which rows, if FLAGGED.
+    words : uint32, `(words, rows)`, or None
+        Keys that each row sees, if FLAGGED.
     n_bytes : int
         Size of the data about single rows.
     """
@@ -54,7 +55,7 @@ class _Piece(NamedTuple):
     columns: range
     kind: int
     bounds: Integers | None = None
-    flags: Booleans | None = None
+    words: Words | None = None
     n_bytes: int = 0
 
     def part(self, start: int, stop: int) -> "_Piece":
@@ -201,20 +202,21 @@ class BlockTables:
     def _evaluated(self, rows: range, wholes: Iterable[_Piece]) -> Iterator[_Piece]:
         """Yield the parts of some pieces that any of the rows sees, and evaluate each pair of row and column once."""
         most_pairs = self._pairs_at_once(rows) if self.region.mask.has_edges else MOST_PAIRS
-        width = max(min(most_pairs, self.most_bytes) // len(rows), 1)
-        width = width // TILE_KEYS * TILE_KEYS or width
+        most_kept = max(self.most_bytes // (2 * WORD_BYTES * len(rows)), 1) * BITS  # keys in half a table
+        unit = _in_tiles(min(most_pairs // len(rows), most_kept))
+        width = max(min(most_pairs // min(len(rows), _EVALUATED_ROWS), most_kept) // unit, 1) * unit
         for whole in wholes:
             for n in range(0, len(whole.columns), width):
                 piece = whole.part(n, n + width)
-                seen = self.region.evaluated(rows, piece.columns)
-                if not seen.any():
-                    continue
-                if seen.all():
-                    yield piece
-                elif (bounds := _bounds_of(seen)) is not None:
-                    yield piece._replace(kind=BOUNDED, bounds=bounds, n_bytes=_BOUND_BYTES * len(rows))
-                else:
-                    yield from _flagged(piece, seen, trims=self.region.mask.has_edges)
+                yield from _by_coverage(piece, self._words(rows, piece.columns, most_pairs), unit)
+
+    def _words(self, rows: range, columns: range, most_pairs: int) -> Words:
+        """Return the flags of a rectangle, for which the mask is evaluated some rows at a time."""
+        words, height = np.empty((n_words(len(columns)), len(rows)), np.uint32), max(most_pairs // len(columns), 1)
+        for n in range(0, len(rows), height):
+            raise_if_stopped()  # a slow function may take long
+            words[:, n : n + height] = words_of(self.region.evaluated(rows[n : n + height], columns))
+        return words
 
     def _pairs_at_once(self, rows: range) -> int:
         """Return for how many pairs a mask with edges is evaluated at a time: for few rows as many as for a block."""
@@ -277,7 +279,7 @@ class BlockTables:
         blocks: list[tuple[int, ...]] = []
         pieces: list[tuple[int, ...]] = []
         bounds: list[Integers] = []
-        hidden: list[Booleans] = []
+        words: list[Words] = []
         n_bounds = n_flags = 0
         for rows, step in steps:
             blocks.append((rows.start, rows.stop, len(pieces), len(pieces) + len(step)))
@@ -287,14 +289,14 @@ class BlockTables:
                 if piece.bounds is not None:
                     bounds.append(piece.bounds.reshape(-1))
                     n_bounds += piece.bounds.size
-                if piece.flags is not None:
-                    hidden.append(piece.flags.reshape(-1))
-                    n_flags += hidden[-1].size
+                if piece.words is not None:
+                    words.append(piece.words.reshape(-1))
+                    n_flags += piece.words.size
         return Tables(
             np.array(blocks, np.int64),
             np.array(pieces, np.int64).reshape(-1, 6),
             np.concatenate(bounds, dtype=np.int32, casting="unsafe") if bounds else np.empty(0, np.int32),
-            hidden[0] if len(hidden) == 1 else np.concatenate([np.empty(0, bool), *hidden]),
+            words[0] if len(words) == 1 else np.concatenate([NO_WORDS, *words]),
             begins,
             ends,
         )
@@ -304,23 +306,21 @@ class BlockTables:
         return 0 if self.region.scores is None else next(self.region.key_runs(piece.columns))[1].start
 
 
-def _flagged(piece: _Piece, seen: Booleans, trims: bool) -> Iterator[_Piece]:
-    """Yield a piece with flags. If it `trims`, many columns at its ends that all rows see are pieces without."""
-    first, stop = 0, (n := len(piece.columns))
-    if trims:
-        mixed = np.flatnonzero(~seen.all(axis=0)).tolist()
-        first, stop = mixed[0] if mixed[0] >= _LEAST_TRIMMED else 0, mixed[-1] + 1
-        stop = stop if n - stop >= _LEAST_TRIMMED else n
-    hidden = np.logical_not(seen[:, first:stop].T, order="C")
-    flagged = piece.part(first, stop)._replace(kind=FLAGGED, flags=hidden, n_bytes=hidden.size)
-    return (part for part in (piece.part(0, first), flagged, piece.part(stop, n)) if part.columns)
+def _in_tiles(n_keys: int) -> int:
+    """Round a number of keys down to whole tiles, or else to whole words."""
+    return n_keys // TILE_KEYS * TILE_KEYS or max(n_keys // BITS, 1) * BITS
 
 
-def _bounds_of(seen: Booleans) -> Integers | None:
-    """Return the first column that each row sees, and the one after the last; None if a row's are not contiguous.
-
-    Both are 0 for a row that sees nothing.
-    """
-    first, last = seen.argmax(axis=1), seen.shape[1] - seen[:, ::-1].argmax(axis=1)
-    last[~seen.any(axis=1)] = 0
-    return np.stack([first, last]) if (last - first).sum() == np.count_nonzero(seen) else None
+def _by_coverage(piece: _Piece, words: Words, unit: int) -> Iterator[_Piece]:
+    """Yield the parts of a piece that any row sees, in steps of `unit` keys; with flags, unless all rows see all."""
+    firsts, n_keys = np.arange(0, len(words), unit // BITS), len(piece.columns)
+    counts = np.add.reduceat(np.bitwise_count(words).sum(axis=1, dtype=np.uint32), firsts).tolist()
+    coverages = (Coverage.of(n, min(n_keys - i * unit, unit) * words.shape[1]) for i, n in enumerate(counts))
+    stop = 0
+    for coverage, units in groupby(coverages):
+        start, stop = stop, stop + unit * len(list(units))
+        if coverage is Coverage.FULL:
+            yield piece.part(start, stop)
+        elif coverage is Coverage.PARTIAL:
+            own = words[start // BITS : stop // BITS].copy()  # a view would keep the others, too
+            yield piece.part(start, stop)._replace(kind=FLAGGED, words=own, n_bytes=own.nbytes)

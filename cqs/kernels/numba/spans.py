@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
+from cqs.kernels.numba.flags import NO_WORDS
 from cqs.kernels.numba.tables import BOUNDED, Tables
 from cqs.kernels.region import Region
 from cqs.types import Booleans, Integers
@@ -54,7 +55,7 @@ def table_of_spans(
         np.column_stack([ends, cuts[:-1], cuts[1:]]),
         np.column_stack([runs, first, n, BOUNDED * is_bounded, places, tokens]),
         _bounds(spans, starts[of_blocks], heights[of_blocks], runs, first, is_bounded),
-        np.empty(0, bool),
+        NO_WORDS,
         begins=True,
         ends=True,
     )

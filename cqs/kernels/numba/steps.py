@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from cqs.kernels.numba.flags import NO_WORDS
 from cqs.kernels.numba.layers import FEW_LAYERS, hulls_of, layered_cases, layers_of, n_layers
 from cqs.kernels.numba.tables import BOUNDED, Tables, groups_up_to
 from cqs.kernels.region import Region
@@ -146,7 +147,7 @@ class Seen:
             np.column_stack([self.ends[blocks.start : blocks.stop], cuts[:-1] - cuts[0], cuts[1:] - cuts[0]]),
             np.column_stack([chunk, in_chunk, last - first, BOUNDED * is_bounded, at, token]),
             bounds,
-            np.empty(0, bool),
+            NO_WORDS,
             begins=True,
             ends=True,
         )

@@ -9,10 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.kernels.contract import KeyChunk
+from cqs.kernels.numba.flags import Words
 from cqs.kernels.numba.modules import compiled
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.task import even_cuts
-from cqs.types import Booleans, Integers
+from cqs.types import Integers
 
 __all__ = [
     "ALL_SEEN",
@@ -102,12 +103,12 @@ class Tables(NamedTuple):
         First row of each block and the one after the last; its first piece and the one after the last.
     pieces : int64, `(m, 6)`
         Runs of keys: chunk, first key in it, number of keys, kind (ALL_SEEN, BOUNDED or FLAGGED), offset in `bounds` or
-        `hidden`, and the token number of the first key, which is 0 if the region has no `scores`.
+        `words`, and the token number of the first key, which is 0 if the region has no `scores`.
     bounds : int32
         For each BOUNDED piece, the first key that each row of the block sees and the one after the last, `(2, rows)`,
         counted from the first key of the piece.
-    hidden : bool
-        For each FLAGGED piece, which keys are hidden from which rows, `(keys, rows)`.
+    words : uint32
+        For each FLAGGED piece, which keys each row sees, `(words, rows)`; see `cqs.kernels.numba.flags`.
     begins, ends : bool
         Whether the table has the first pieces of its blocks, and whether it has the last.
     """
@@ -115,14 +116,14 @@ class Tables(NamedTuple):
     blocks: Integers
     pieces: Integers
     bounds: npt.NDArray[np.int32]
-    hidden: Booleans
+    words: Words
     begins: bool
     ends: bool
 
     @property
     def n_bytes(self) -> int:
         """Size of the arrays in bytes."""
-        return sum(x.nbytes for x in (self.blocks, self.pieces, self.bounds, self.hidden))
+        return sum(x.nbytes for x in (self.blocks, self.pieces, self.bounds, self.words))
 
     def n_rows(self, runs: Integers) -> Integers:
         """Return the rows of runs of blocks, `(n,)`, given the first block of each and the one after its last."""

@@ -6,6 +6,7 @@ from itertools import accumulate
 
 import numpy as np
 
+from cqs.kernels.numba.flags import NO_WORDS
 from cqs.kernels.numba.tables import ALL_SEEN, Tables
 from cqs.kernels.region import Region
 
@@ -36,4 +37,4 @@ def table_of_whole_runs(region: Region, blocks: Sequence[tuple[range, Runs]]) ->
         pieces += ((j, 0, len(keys[j]), ALL_SEEN, 0, keys[j].start * has_scores) for j in runs)
     of_blocks = np.array([(rows.start, rows.stop, *places[runs]) for rows, runs in blocks], np.int64)
     of_pieces = np.array(pieces, np.int64).reshape(-1, 6)
-    return Tables(of_blocks, of_pieces, np.empty(0, np.int32), np.empty(0, bool), begins=True, ends=True)
+    return Tables(of_blocks, of_pieces, np.empty(0, np.int32), NO_WORDS, begins=True, ends=True)
