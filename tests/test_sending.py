@@ -1,10 +1,12 @@
 """What an executor sends to other processes: the tokens that a task reads, and no copies along broadcast axes."""
 
+import multiprocessing
 import pickle
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from contextlib import closing
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,8 @@ from problems import ON_NUMPY
 import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.masks import Blocks, Causal, Documents, Ranges, SlidingWindow
+from cqs.functions.global_values import globals_of, refuse_other_globals
+from cqs.masks import Blocks, Causal, Documents, Predicate, Ranges, SlidingWindow
 from cqs.scores import Relative
 from cqs.sources import open_inputs
 
@@ -217,3 +220,41 @@ def test_the_worker_of_a_task_runs_its_parts_and_refuses_other_tasks() -> None:
         worker.for_task(task).run(plan.task(1))
     with pytest.raises(OptionError, match=r"`task` must be a `Task`, got int"):
         worker.for_task(0)  # type: ignore[arg-type]
+
+
+LIMIT: Any = 10
+N_CALLS = 0
+
+
+def near(b: int, h: int, i: Any, j: Any) -> Any:
+    global N_CALLS
+    N_CALLS += 1
+    return abs(i - j) < int(np.max(np.asarray(LIMIT)))
+
+
+def raised(score: Any, b: int, h: int, i: Any, j: Any, by: float) -> Any:
+    return score + by * near(b, h, i, j)
+
+
+def test_workers_with_other_globals_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    attend = partial(cqs.attention, *inputs()[..., :60, :], kernel="numpy", workers=3)
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        for options in {"mask": Predicate(near) & Causal()}, {"score_mod": partial(raised, by=2)}:
+            monkeypatch.setitem(globals(), "LIMIT", 10)
+            assert np.array_equal(attend(**options, engine=pool), attend(**options))
+            monkeypatch.setitem(globals(), "LIMIT", 11)
+            with pytest.raises(OptionError, match=r"`LIMIT`, which `near` reads.* 10 in place of 11.*partial"):
+                attend(**options, engine=pool)
+
+
+@pytest.mark.parametrize("library", ["numpy", "torch"])
+@pytest.mark.parametrize("shape", [(), (3,), (64, 64)])
+def test_global_tables_may_differ_only_by_rounding(library: str, shape: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = pytest.importorskip(library).ones(shape)
+    monkeypatch.setitem(globals(), "LIMIT", table)
+    of_caller = globals_of([near])
+    table *= 1 + 2e-7
+    refuse_other_globals(of_caller, [near])
+    table *= 1.001
+    with pytest.raises(OptionError, match="other numbers"):
+        refuse_other_globals(of_caller, [near])

@@ -25,7 +25,9 @@ from cqs.engines.executors import explained_pickling, has_method, n_workers_of, 
 from cqs.engines.turns import Accept, Turns
 from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
+from cqs.functions.global_values import Samples, globals_of, refuse_other_globals
 from cqs.machine import available_cpus
+from cqs.masks.samples import parts_of_caller
 from cqs.schedule import Plan, Setting, Task
 from cqs.schedule.teams import stages
 from cqs.sources.hdf5 import holds_hdf5_lock, refuse_other_threads
@@ -203,7 +205,8 @@ class ExecutorEngine:
         """
         refuse_other_threads(worker)
         pending: deque[Future[list[TaskResult]]] = deque()
-        emit, stop, caller = worker.emit, _LocalEvent(), _this_process()
+        emit, stop = worker.emit, _LocalEvent()
+        caller = _this_process(), Modes.of_this_thread(), globals_of(_functions_of(worker))
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
@@ -219,7 +222,7 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                run = partial(_run_on_own_threads, caller, Modes.of_this_thread(), stop, sent.for_task(task))
+                run = partial(_run_on_own_threads, *caller, stop, sent.for_task(task))
                 with explained_pickling():  # Dask pickles here, other executors later
                     pending.append(self.executor.submit(_InContext(run, copy_context()), task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
@@ -277,8 +280,14 @@ def _this_process() -> _Process:
     return _Process(platform.node(), os.getpid(), time() - perf_counter())
 
 
+def _functions_of(worker: Worker) -> list[object]:
+    """Return what may hold functions of the caller. A worker of the caller's own class need not show any."""
+    problem, scores = (getattr(worker, name, None) for name in ("problem", "scores"))
+    return [*parts_of_caller(getattr(problem, "mask", None)), getattr(scores, "score_mod", None)]
+
+
 def _run_on_own_threads(
-    caller: _Process, modes: Modes, stop: threading.Event, worker: Worker, task: Task, threads: int
+    caller: _Process, modes: Modes, values: Samples, stop: threading.Event, worker: Worker, task: Task, threads: int
 ) -> TaskResult:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
@@ -289,6 +298,7 @@ def _run_on_own_threads(
     if not is_caller:
         is_forked = multiprocessing.parent_process() and multiprocessing.get_start_method(allow_none=True) == "fork"
         limit_torch(1 if is_forked or here.pid != _IMPORTED_BY else threads)
+        refuse_other_globals(values, _functions_of(worker))
     with stopped_by(stop), modes.entered():
         result = worker.run(task, threads)
     if is_caller or not result.events:

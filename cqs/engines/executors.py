@@ -13,6 +13,8 @@ from cqs.worker import TaskResult
 
 __all__ = ["explained_pickling", "has_method", "n_workers_of", "result_of"]
 
+_UNPICKLABLE = "(?i)(can't|cannot|could not) (pickle|get local object|get attribute)"
+
 
 def result_of(future: Future[list[TaskResult]], executor: Executor) -> list[TaskResult]:
     """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
@@ -49,12 +51,12 @@ def explained_pickling() -> Iterator[None]:
         yield
     except (PicklingError, AttributeError, TypeError) as error:
         reason = error.__cause__ if "Could not serialize" in str(error) else None  # Dask's error only names its graph
-        if reason is None and not re.match("(?i)can('t|not) (pickle|get local object|get attribute)", str(error)):
+        if reason is None and not re.match(_UNPICKLABLE, str(error)):
             raise
         reason = reason or error
         rule = "be able to pickle what its workers are to run"
         remedy = "define the functions of a `score_mod` or `Predicate` with `def`, at the top of a module"
-        remedy += " that the workers can import"
+        remedy += " that the workers can import, and give them their values by `functools.partial`"
         raise OptionError.of("engine", rule, f"{type(reason).__name__}: {reason}", remedy) from error
 
 
