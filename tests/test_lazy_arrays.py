@@ -2,9 +2,11 @@
 
 import pickle
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import dask
 import dask.array as da
 import numpy as np
 import pytest
@@ -12,7 +14,7 @@ import xarray as xr
 import zarr
 
 import cqs
-from cqs.errors import OptionError, SourceError
+from cqs.errors import BackendError, OptionError, SourceError
 from cqs.sources import SliceInput
 
 pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata")
@@ -130,3 +132,17 @@ def test_xarray_can_copy_an_output_to_netcdf(group: Path, tmp_path: Path) -> Non
     out = cqs.attention(X, X, X, out=zarr.open_array(group / "x"))
     xr.open_zarr(group, chunks=None, consolidated=False).to_netcdf(tmp_path / "x.nc", engine="scipy")
     np.testing.assert_array_equal(xr.load_dataset(tmp_path / "x.nc", engine="scipy").x, out[...])
+
+
+def test_a_large_mask_is_not_loaded(opened: Any, tmp_path: Path) -> None:
+    xr.Dataset({"x": (("query", "key"), np.ones((1100, 1100), bool))}).to_zarr(tmp_path / "mask.zarr")
+    with pytest.raises(BackendError, match="`mask` must be an array in memory, or a memory map"):
+        cqs.masks.Dense(opened(tmp_path / "mask.zarr"))
+
+
+def test_a_worker_does_not_wait_for_the_pool_of_dask_which_a_fork_empties(opened: Any, group: Path) -> None:
+    with ThreadPoolExecutor(1) as gone:
+        pass
+    received = sent(opened(group))
+    with dask.config.set(pool=gone):
+        np.testing.assert_array_equal(received.read(None, 3, 9), X[:, 3:9])

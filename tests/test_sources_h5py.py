@@ -5,6 +5,8 @@ import multiprocessing
 import os
 import pickle
 import shutil
+import subprocess
+import sys
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from systems import KILL_SELF, KILLED
 
 import cqs
 from cqs.backend import HostDevice
@@ -356,3 +359,12 @@ def test_a_file_has_a_stamp_with_the_driver_of_windows(tmp_path: Path, monkeypat
     monkeypatch.setattr(h5py.File, "driver", "windows")
     with h5py.File(tmp_path / "x.h5") as file:
         assert stamp_of(file["x"]) is not None
+
+
+def test_a_killed_run_leaves_an_earlier_result_marked_as_incomplete(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        cqs.attention(X, X, X, out=file.create_dataset("out", X.shape, X.dtype))
+    code = "import sys, h5py, cqs.sources.slices as s; f = h5py.File(sys.argv[1], 'r+'); x = s.SliceOutput(f['out'])"
+    assert subprocess.call([sys.executable, "-c", f"{code}; x.begin(); {KILL_SELF}", tmp_path / "x.h5"]) == KILLED
+    with h5py.File(tmp_path / "x.h5") as file, pytest.raises(SourceError, match="`k` must be complete"):
+        cqs.attention(X, file["out"], X)

@@ -1,6 +1,9 @@
 """Objects that return arrays for slices, such as those of netCDF4 and xarray, as inputs."""
 
+import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -84,3 +87,25 @@ def test_gradients_may_not_be_summed_in_what_is_read() -> None:
     with pytest.raises(OptionError, match=r"`into\[1\]` must .*`k`"):
         cqs.attention_backward(X, X, Sliced(k), X, out, lse, into=[0 * X, k, 0 * X])
     assert np.array_equal(k, X)
+
+
+@pytest.mark.parametrize("module", ["netCDF4._netCDF4", "tables.array"])
+def test_libraries_that_are_not_thread_safe_are_called_by_one_thread_at_a_time(module: str) -> None:
+    busy = threading.Lock()
+
+    def alone(result: Any) -> Any:
+        assert busy.acquire(blocking=False)
+        time.sleep(0.001)
+        busy.release()
+        return result
+
+    class Variable(Sliced):
+        __module__ = module
+
+        def __setitem__(self, index: Any, rows: Any) -> None:
+            self._array[index] = alone(rows)
+
+    out = np.empty_like(X)
+    with ThreadPoolExecutor(4) as pool:
+        cqs.attention(*(Variable(X, alone) for _ in "qkv"), workers=7, engine=pool, out=Variable(out))
+    np.testing.assert_array_equal(out, cqs.attention(X, X, X, workers=7))

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from array_api_compat import is_array_api_obj, is_jax_array, is_torch_array
+from array_api_compat import is_array_api_obj, is_dask_array, is_jax_array, is_torch_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
 from cqs.checks import refuse_distributed, refuse_ref
@@ -27,6 +27,7 @@ from cqs.types import Booleans, Integers
 
 __all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor", "refuse_traced"]
 
+_MOST_LOADED = 1 << 20  # elements of a lazy matrix; no budget counts them
 _FEW_ROWS = 64  # of an array whose heads are compared; that is a pass over all of it if they are equal
 
 
@@ -313,12 +314,13 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     refuse_ref(name, array)
     if is_traced(array):
         raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
-    if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None:  # of pandas, Polars or xarray
+    is_lazy = _is_large_and_lazy(array)
+    if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None and not is_lazy:  # pandas, Polars, xarray
         array = array.to_numpy()
     if hasattr(array, "toarray"):
         rule, remedy = "have a value for every pair", "give `x.toarray()`"
         raise BackendError.of(name, rule, f"{type(array).__name__}, which is sparse", remedy)
-    if hasattr(array, "shape") and not is_array_api_obj(array):
+    if is_lazy or (hasattr(array, "shape") and not is_array_api_obj(array)):
         rule = "be an array in memory, or a memory map"
         remedy = "for data on disk, write a `.npy` file and give `np.load(path, mmap_mode='r')`"
         raise BackendError.of(name, rule, type(array).__name__, remedy)
@@ -335,6 +337,12 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
         kind = _NoNumbersError if hasattr(array, "fake_mode") else BackendError
         raise kind.of(name, "be an array that NumPy can read", got, remedy) from None
+
+
+def _is_large_and_lazy(array: Any) -> bool:
+    """Whether Dask or xarray would have to load a large matrix."""
+    is_lazy = is_dask_array(array) or getattr(array, "_in_memory", True) is False
+    return bool(is_lazy and array.ndim > 1 and min(array.shape[-2:]) > 1 and array.size > _MOST_LOADED)
 
 
 def read_tensor(tensor: Any) -> npt.NDArray[Any]:

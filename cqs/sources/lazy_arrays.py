@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from itertools import compress
 from typing import Any, Self
 
@@ -14,7 +15,7 @@ import numpy as np
 from cqs.errors import OptionError, SourceError
 from cqs.sources.zarr_stores import current_of, is_outdated, is_zarr, refuse_absent, refuse_incomplete, to_send
 
-__all__ = ["Stores", "refuse_lazy_output", "sources_of"]
+__all__ = ["Stores", "refuse_lazy_output", "sources_of", "without_pool"]
 
 _INSIDE_XARRAY = ("_variable", "_data", "array", "_array")  # attributes that lead from a DataArray to what it reads
 _AT_ONCE = 16  # requests for metadata
@@ -29,6 +30,14 @@ def sources_of(array: Any) -> list[Any]:
         # a layer that is not materialised may stand for millions of tasks, which all get the same arguments
         held += layer.values() if layer.is_materialized() else getattr(layer, "indices", ())
     return [*{id(x): x for x in map(_unwrapped, _arrays_in(held)) if x is not array}.values()]
+
+
+def without_pool(block: Any) -> Any:
+    """Compute a lazy array in this thread if Dask would use its own pool, which has no threads after a fork."""
+    if "dask" not in sys.modules or not sys.modules["dask"].is_dask_collection(block):
+        return block
+    is_threaded = import_module("dask.base").get_scheduler(collections=[block]) is import_module("dask.threaded").get
+    return block.compute(scheduler="synchronous") if is_threaded else block
 
 
 def refuse_lazy_output(out: Any) -> None:

@@ -1,10 +1,15 @@
 """Common base of inputs and outputs that wrap an array on disk of another library."""
 
+from contextlib import AbstractContextManager, nullcontext
+from threading import RLock
 from typing import Any
 
 import numpy as np
 
 __all__ = ["OnDisk", "native"]
+
+_NOT_THREAD_SAFE = ("netCDF4.", "tables.")  # not even for different files: they crash, or return wrong numbers
+_one_at_a_time = RLock()
 
 
 def native(dtype: Any) -> np.dtype[Any]:
@@ -21,9 +26,15 @@ class OnDisk:
     array: Any
 
     @property
+    def turn(self) -> AbstractContextManager[object]:
+        """What to enter while the array is used: a lock, if its library must not be called by two threads at once."""
+        return _one_at_a_time if type(self.array).__module__.startswith(_NOT_THREAD_SAFE) else nullcontext()
+
+    @property
     def shape(self) -> tuple[int, ...]:
         """The shape of the array."""
-        return tuple(self.array.shape)
+        with self.turn:
+            return tuple(self.array.shape)
 
     @property
     def dtype(self) -> np.dtype[Any]:

@@ -106,8 +106,9 @@ def open_input(name: str, x: Any) -> Input:
     except BackendError:
         if not is_sliceable(x) or isinstance(x, np.ndarray):
             raise
-        return SliceInput.of(x, name)
-    return ArrayInput(x)
+    else:
+        return ArrayInput(x)
+    return SliceInput.of(x, name)
 
 
 def _open_path(name: str, path: PathLike) -> Input:

@@ -16,7 +16,7 @@ from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
-from cqs.sources.lazy_arrays import Stores, sources_of
+from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
@@ -117,7 +117,8 @@ class SliceInput(OnDisk):
     @property
     def chunk(self) -> tuple[int, ...] | None:
         """Shape of the smallest part that can be read, or None."""
-        return _chunk_of(self.array)
+        with self.turn:
+            return _chunk_of(self.array)
 
     @property
     def read_bytes(self) -> int:
@@ -141,8 +142,9 @@ class SliceInput(OnDisk):
         if self._is_sent and self._stores is not None:
             self._stores.check_elsewhere(self.name)
         try:
-            block = self._sliced(index, start, stop)
-            rows = np.asarray(block)
+            with self.turn:
+                block = self._sliced(index, start, stop)
+            rows = np.asarray(without_pool(block) if self._is_sent else block)
         except MemoryError:
             raise
         except Exception as error:  # libraries raise errors of any type
@@ -267,7 +269,8 @@ class SliceOutput(OnDisk):
     @property
     def chunk(self) -> tuple[int, ...] | None:
         """Shape of the smallest part that can be written, or None."""
-        return _chunk_of(self.array)
+        with self.turn:
+            return _chunk_of(self.array)
 
     @property
     def write_bytes(self) -> int:
@@ -290,6 +293,7 @@ class SliceOutput(OnDisk):
             If the array cannot be written to.
         """
         self._mark(False)
+        self._flush()  # else rows reach the file before the mark, which a killed process would never write
         return self
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
@@ -306,7 +310,8 @@ class SliceOutput(OnDisk):
         most = min(WRITE_BYTES // 8, _MOST_CHUNKS * prod(chunk)) if self.chunk else WRITE_BYTES // 8
         for in_array, in_block in pieces(bounds, grown(chunk, self.shape, most)):
             try:
-                self.array[in_array] = block[in_block].astype(self.dtype, copy=False)
+                with self.turn:
+                    self.array[in_array] = block[in_block].astype(self.dtype, copy=False)
             except MemoryError:
                 raise
             except Exception as error:  # libraries raise errors of any type
