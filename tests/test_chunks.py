@@ -62,6 +62,15 @@ def test_blocks_of_heads_follow_the_chunks_of_the_output() -> None:
     assert max(out.store.n_written.values()) == 1
 
 
+def test_so_do_those_of_a_job_without_a_budget(tmp_path: Path) -> None:
+    x = np.random.default_rng(0).standard_normal((8, 2048, 8), dtype=np.float32)
+    out = zarr.create_array(Counting(), shape=x.shape, dtype=x.dtype, chunks=(1, 2048, 8))
+    found = cqs.attention(x, x, x, out=out, job=tmp_path / "job")[...]
+    assert max(out.store.n_written.values()) <= 2
+    np.testing.assert_allclose(found, cqs.attention(x, x, x), atol=1e-5)
+    np.testing.assert_array_equal(found, cqs.attention(x, x, x, job=tmp_path / "job"))  # with any other output
+
+
 def test_blocks_of_the_backward_pass_follow_chunks() -> None:
     inputs = stored(V, Q, K, V, OUT)
     found = cqs.attention_backward(*inputs, LSE, memory="22 MiB")

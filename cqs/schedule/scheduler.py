@@ -10,13 +10,22 @@ from cqs.problem import AttentionProblem
 from cqs.quorum import choose_workers, difference_cover, singer_moduli
 from cqs.quorum.choice import MOST_MODULUS
 from cqs.schedule.block_sizes import PANEL
-from cqs.schedule.budget import Candidate, best_within, cover_size, of_complete_rows, settings_within, too_small
+from cqs.schedule.budget import (
+    Candidate,
+    HeadChoice,
+    best_within,
+    cover_size,
+    of_complete_rows,
+    settings_within,
+    too_small,
+)
 from cqs.schedule.call_shape import effort
+from cqs.schedule.chunks import writes_of_chunk
 from cqs.schedule.cut import Cut
 from cqs.schedule.gathering import gap_for
 from cqs.schedule.lean import lean_plan
 from cqs.schedule.plan import Plan
-from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting
+from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
 from cqs.schedule.teams import tasks_in_flight, with_enough_blocks
@@ -25,6 +34,7 @@ from cqs.units import format_bytes, format_bytes_up, parse_bytes
 __all__ = ["STRATEGIES", "Scheduler", "default_workers"]
 
 STRATEGIES = ("auto", "cqs", "tiles", "ring", "tree")
+_FEW_WRITES = 2  # of a chunk of the output, as if one cut goes through each
 _MANY_TASKS = 31  # number of tasks if each must be a small part of the work
 _LONG_FLOPS = 10**13  # about a minute of work for a few CPUs
 _TASK_FLOPS = 500_000_000  # least work of a task, a few milliseconds
@@ -180,7 +190,8 @@ class Scheduler:
             grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
         strategy = strategies[0]
         if self._completes_rows(strategies):
-            strategy, grain = "tiles", of_complete_rows(workers, setting, gap=gap_for(problem, setting))
+            heads, workers = _along_chunks(problem, workers, setting)
+            strategy, grain = "tiles", of_complete_rows(workers, setting, heads, gap=gap_for(problem, setting))
         elif self.strategy == "auto" and strategy == "tiles" and are_rows_better(problem, workers, setting):
             grain = replace(grain, row_groups=workers)
         if self.workers is None and workers > 1:  # the bits of other plans must not depend on the machine
@@ -292,6 +303,14 @@ class Scheduler:
         if T != S:
             return ("tiles",)
         return ("cqs", "tiles") if self.workers is None else ("cqs",)
+
+
+def _along_chunks(problem: AttentionProblem, n_tasks: int, setting: Setting) -> tuple[HeadChoice, int]:
+    """Return heads and a number of row groups for about `n_tasks`: all heads, unless chunks would be written often."""
+    cuts = [(grain, -(-n_tasks // max(n_head_blocks(problem, grain), 1))) for grain in head_grains(problem, setting)]
+    writes = [max(writes_of_chunk(problem, grain, n, setting.out_chunk), _FEW_WRITES) for grain, n in cuts]
+    grain, workers = cuts[writes.index(min(writes))]
+    return HeadChoice(grain.kv_heads, grain.entries), workers
 
 
 def _for_tasks(problem: AttentionProblem, strategy: str, workers: int, grain: Grain, setting: Setting) -> Setting:
