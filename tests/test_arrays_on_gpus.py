@@ -155,3 +155,10 @@ def test_a_model_may_pass_a_mask_on_the_gpu(on_gpu: Any) -> None:
     x, seen = on_gpu.of(X[None]), np.random.default_rng(0).random((1, 1, 600, 600)) < 0.5
     out, _ = transformers.AttentionInterface()["cqs"](None, x, x, x, on_gpu.of(seen))
     assert_exact(out.cpu().numpy()[0].swapaxes(0, 1), X, X, X, mask=seen[0])
+
+
+def test_a_map_of_cupy_is_drawn(machine: Machine) -> None:
+    import cupy
+
+    ax = pytest.importorskip("matplotlib.figure").Figure().add_subplot()
+    assert cqs.plot.attention_heatmap(cupy.asarray(abs(X[0, :8])), 8, 8, ax=ax).images[0].get_array().shape == (8, 8)

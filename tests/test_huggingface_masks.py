@@ -140,6 +140,8 @@ def test_a_mask_that_is_moved_stays_a_rule() -> None:
     mask = causal_mask()
     assert mask.device == torch.device("cpu")
     assert mask.to("cpu", non_blocking=True).cqs_mask == mask.detach().cqs_mask == Causal()
+    assert mask.to("meta").cqs_mask == Causal()
+    assert (mask.to("meta")[..., :2] + 1).is_meta  # for layers on several devices
     assert mask.to(torch.float64).dtype == (mask + torch.zeros(4, 5, dtype=torch.float64)).dtype == torch.float64
 
 

@@ -195,3 +195,10 @@ def test_it_is_exported_for_any_batch_if_the_queries_have_none() -> None:
 def test_bad_arguments_are_refused(changes: dict[str, Any], error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
         ours(**{"query": X, "key": X, "value": X} | changes)
+
+
+def test_an_expanded_mask_beside_is_causal_is_not_written_out() -> None:
+    x, mask = numbers(4, 5, 8), torch.tensor([True, False, True, True, False]).expand(4, 5, 5)
+    with patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
+        torch.testing.assert_close(ours(x, x, x, mask, is_causal=True), theirs(x, x, x, mask.tril()))
+    assert attention.call_args.kwargs["bias"].stride() == (0, 0, 1)

@@ -1,14 +1,16 @@
 """A replacement for PyTorch's `scaled_dot_product_attention`: its arguments are translated to those of `attention`."""
 
+from collections.abc import Callable
 from concurrent.futures import Executor
 from math import lcm
 from typing import Any, Never, cast
 
 from cqs.autograd.call import attention, attention_by_tokens
-from cqs.broadcasting import broadcasts
+from cqs.broadcasting import broadcasts, unexpanded
 from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
+from cqs.graphs import is_traced_by_torch
 from cqs.masks.conversion import is_causal_bias
 from cqs.types import Array
 
@@ -132,7 +134,7 @@ def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) ->
         rule, got = f"broadcast to (..., T, S) = {shape}", f"shape {tuple(attn_mask.shape)}"
         raise ShapeError.of("attn_mask", rule, got, "axes of length 1 stand for all, as in `padding[:, None, None]`")
     if is_causal and attn_mask.dtype == torch.bool:  # `Causal() & attn_mask` would break a compiled graph
-        attn_mask = torch.where(attn_mask, 0.0, -torch.inf)
+        attn_mask = _of_each_once(lambda x: torch.where(x, 0.0, -torch.inf), attn_mask)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
     return {"mask": mask, "bias": bias, "is_causal": is_causal}
 
@@ -142,8 +144,17 @@ def mask_or_bias(name: str, tensor: Array) -> tuple[Array, None] | tuple[None, A
     import torch
 
     if tensor.dtype == torch.bool:
-        return tensor.cpu() if tensor.is_cuda else tensor, None
+        return _of_each_once(lambda x: x.cpu(), tensor) if tensor.is_cuda else tensor, None
     if not tensor.dtype.is_floating_point:
         rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
         raise DTypeError.of(name, rule, str(tensor.dtype), remedy)
     return None, tensor
+
+
+def _of_each_once(convert: Callable[[Array], Array], mask: Array) -> Array:
+    """Convert a mask without writing out what `expand` has repeated. A graph must do that: it serves any strides."""
+    import torch
+
+    if torch.compiler.is_compiling() or is_traced_by_torch():
+        return convert(mask)
+    return convert(unexpanded(mask)).expand(mask.shape)

@@ -23,13 +23,14 @@ _FILLING = ("__setitem__", "fill_", "masked_fill_", "masked_fill")
 class MaskCarrier(torch.Tensor):
     """Tensor without data that holds a mask, as do its slices along queries and keys.
 
-    It says that it is on the model's device, where checkpoints then keep the state of random numbers, and stays as
-    it is when it is moved or detached. Any other function gets its numbers. If it changes them, or returns a view
+    It says that it is on the model's device, where checkpoints then keep the state of random numbers, and keeps its
+    rule when it is moved or detached. Any other function gets its numbers. If it changes them, or returns a view
     by which they may be changed, they are kept, also for the tensor that this is a slice of; see `carried`.
     """
 
     cqs_mask: Mask | Array
     cqs_part: Callable[[slice, slice], Any]
+    cqs_moved: Callable[[torch.device], Any]
     cqs_new: Callable[[], Any]
     cqs_whole: tuple[Any, tuple[slice, ...]] | None = None  # the tensor that this is a slice of, and the index
     cqs_kept: Any = None
@@ -102,11 +103,14 @@ class MaskCarrier(torch.Tensor):
         self.cqs_keep()
 
     def to(self, *args: Any, **kwargs: Any) -> Any:
-        """Return this tensor on any device, and its numbers in another dtype or as a copy."""
-        given = (x.dtype if is_tensor(x) else x for x in (*args, *kwargs.values()))
-        dtypes = [x for x in given if isinstance(x, torch.dtype)]
-        is_same = all(x == self.dtype for x in dtypes) and not kwargs.get("copy")
-        return self if is_same else super().to(*args, **kwargs)
+        """Keep the rule on any device. In another dtype, as a copy, or if they were kept, return the numbers."""
+        like = torch.empty(0, dtype=self.dtype, device=self.device).to(*args, **kwargs)
+        if like.dtype == self.dtype and not kwargs.get("copy"):
+            if like.device == self.device:
+                return self
+            if self.cqs_shared() is None:
+                return self.cqs_moved(like.device)
+        return super().to(*args, **kwargs)
 
     def cpu(self, *args: Any, **kwargs: Any) -> Any:
         """Return this tensor if it is there already, as when a checkpoint is offloaded; else its numbers."""

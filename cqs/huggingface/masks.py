@@ -59,12 +59,14 @@ def without_blind_rows(out: Array, mask: Any) -> Array:
     return out.where(mask.amax(-1, keepdim=True) > import_module("torch").finfo(mask.dtype).min, 0)
 
 
-def _carrier(queries: range, keys: range, known: Mask | Array | None = None, /, **arguments: Any) -> Array:
+def _carrier(
+    queries: range, keys: range, known: Mask | Array | None = None, moved_to: Any = None, /, **arguments: Any
+) -> Array:
     """Return a tensor without data whose attribute holds the mask of some tokens; its slices have theirs.
 
     Models may slice the tensor along queries or keys. A model that does anything else with it, such as adding it to its
     own scores, gets the numbers of `eager_mask`, `(B, 1, T, S)`: what every model can use. If the mask is `known`, it
-    is not made again.
+    is not made again. If it was `moved_to` a device, so are its numbers.
     """
     import torch
 
@@ -72,19 +74,20 @@ def _carrier(queries: range, keys: range, known: Mask | Array | None = None, /, 
 
     mask = _mask(queries, keys, **arguments) if known is None else known
     shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
-    nan = torch.tensor(torch.nan, device=arguments.get("device") or "cpu").to(dtype=arguments.get("dtype"))
+    nan = torch.tensor(torch.nan, device=moved_to or arguments.get("device") or "cpu").to(dtype=arguments.get("dtype"))
     carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
     torch._C._set_throw_on_mutable_data_ptr(carrier)
     carrier.cqs_mask = mask
 
     def part(rows: slice, columns: slice) -> Array:
         tokens = queries[rows], keys[columns]
-        return _carrier(*tokens, mask if tokens == (queries, keys) else None, **arguments)
+        return _carrier(*tokens, mask if tokens == (queries, keys) else None, moved_to, **arguments)
 
     def numbers() -> Array:
-        return _transformers_mask("eager_mask", queries, keys, **arguments)
+        return _transformers_mask("eager_mask", queries, keys, **arguments).to(device=moved_to)
 
     carrier.cqs_part, carrier.cqs_new = part, numbers
+    carrier.cqs_moved = lambda device: _carrier(queries, keys, mask, device, **arguments)
     return carrier
 
 

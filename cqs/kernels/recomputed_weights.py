@@ -96,7 +96,8 @@ class Blocks:
         if self._is_numpy:
             for window, pairs in hidden:
                 hide(scores[window], pairs)
-        else:
+        else:  # they are used several times, and copied to a GPU once
+            hidden = [(window, x if x is True else xp.asarray(x, device=scores.device)) for window, x in hidden]
             set_hidden(xp, scores, hidden, -xp.inf)
         scores -= lse
         weights = np.exp(scores, out=scores) if self._is_numpy else xp.exp(scores)

@@ -4,8 +4,9 @@ from math import ceil
 from typing import Any
 
 import numpy as np
+from array_api_compat import is_cupy_array
 
-from cqs.backend.arrays import is_tensor
+from cqs.backend.arrays import is_tensor, on_host
 from cqs.errors import OptionError, ShapeError
 from cqs.plot.style import EMPTY, axes, pyplot
 from cqs.types import Array
@@ -42,6 +43,7 @@ def attention_heatmap(weights: Array, n_queries: int, n_keys: int, ax: Any = Non
     OptionError
         If a weight is negative.
     """
+    weights = on_host(weights) if is_cupy_array(weights) else weights
     weights = np.asarray(weights.detach().cpu().double() if is_tensor(weights) else weights, np.float64)
     if weights.ndim != 2 or 0 in weights.shape:
         remedy = "take one head, as in `weights[0]`"
