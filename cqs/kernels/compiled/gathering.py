@@ -21,7 +21,7 @@ from .scores import CHANGE_TYPE
 from .vectors import LANES, VECTOR_BYTES, load, store
 from .words import word_of
 
-__all__ = ["NOT_LISTED", "gathered", "list_keys", "scatter"]
+__all__ = ["NOT_LISTED", "can_list", "gathered", "list_keys", "scatter"]
 
 NOT_LISTED = -1
 _AHEAD = 8  # rows that are prefetched
@@ -51,7 +51,7 @@ def _list_keys(change, tokens, n_rows, key_token, hidden, key, n_keys, n_next, i
     most, n_next, n = min(n_next, TILE_KEYS), min(n_next, n_keys), 0
     for first in range(0, n_next, BITS):
         n += _n_set(_seen_word(change, query, key_token, hidden, first, n_next))
-    if n == n_next or (is_costly and 2 * n > n_next):
+    if n == n_next or (is_costly and 2 * n > n_next and not change.must_gather):
         return NOT_LISTED, key
     n = 0
     for first in range(0, n_keys, BITS):
@@ -63,6 +63,12 @@ def _list_keys(change, tokens, n_rows, key_token, hidden, key, n_keys, n_next, i
             write(number, listed + n * TOKEN_BYTES)
             n, word = n + 1, word & (word - 1)
     return n, key + n_keys
+
+
+@register_jitable
+def can_list(change, hidden, n_rows):
+    """Return whether booleans hide keys, and the same from all rows of a block. `hidden` is 0 without such flags."""
+    return (change.mask != 0 or hidden != 0) and (change.mask_row == 0 or n_rows <= 1)
 
 
 @register_jitable
@@ -87,7 +93,7 @@ def list_keys(change, block, run, hidden, key, n_next, is_in_place, listed):
     int, int
         Length of the list or NOT_LISTED, and the key to continue with.
     """
-    if (change.mask == 0 and hidden == 0) or (change.mask_row != 0 and block.n_rows > 1):
+    if not can_list(change, hidden, block.n_rows):
         return np.int64(NOT_LISTED), key
     is_costly, flags = is_in_place or change.bias_row != 0 or change.bias_head != 0, hidden + key if hidden != 0 else 0
     return _list_keys(

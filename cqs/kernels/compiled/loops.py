@@ -18,6 +18,8 @@ from .amx import begin, end, has_amx
 from .amx_tiles import add_keys_by_amx, amx_room
 from .decorators import compiled, inlined
 from .dots import is_of_few, part_of_block
+from .fields import replacing
+from .gathering import can_list
 from .hiding import Flags
 from .joined import join_keys
 from .lengths import max_query_length, reach_of
@@ -38,6 +40,7 @@ __all__ = ["TINY", "attend", "has_amx", "padded", "room_size"]
 
 _ZERO, _NOTHING, _NAN = as_real(0), as_real(-np.inf), as_real(np.nan)
 _ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffers
+_with_gathering = replacing("must_gather")
 
 
 @register_jitable
@@ -287,12 +290,12 @@ def attend(
     if pieces > 0:
         begin()
     n_scores = 0
-    item, item_pieces = next_item(address_of(turn)), pieces
+    item, item_pieces, must_gather = next_item(address_of(turn)), pieces, False
     while item < len(items):
         first_row, end_row, first_run, end_run = blocks[items[item, 4]]
         n_lanes = items[item, 3] * (end_row - first_row)
         head = items[item, 0] * (out.shape[0] // queries.shape[0]) + items[item, 2]
-        changing = change_of_head(Change(*change), of_heads, slopes, head)
+        changing = change_of_head(_with_gathering(Change(*change), (must_gather,)), of_heads, slopes, head)
         is_fit, n_keys = _attend_item(
             queries, shifts_at, chunks, query_factor, factor, scale, items[item],
             (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
@@ -300,12 +303,13 @@ def attend(
             item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys
-        if not is_fit and item_pieces > 0 and begins and ends:
-            item_pieces = 0
+        has_other_way = item_pieces > 0 or (not must_gather and can_list(changing, of_keys, end_row - first_row))
+        if not is_fit and has_other_way and begins and ends:
+            item_pieces, must_gather = 0, True  # hidden keys may be NaN, as in the unused slots of a cache
             continue
         is_left[item] = not is_fit
         if n_scores >= most_scores:
             break
-        item, item_pieces = next_item(address_of(turn)), pieces
+        item, item_pieces, must_gather = next_item(address_of(turn)), pieces, False
     if pieces > 0:
         end()

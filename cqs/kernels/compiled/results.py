@@ -6,6 +6,7 @@ from numba.extending import register_jitable
 from numba.types import UniTuple
 
 from .decorators import compiled, linked
+from .dots import is_of_few
 from .functions import LIFT
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE
@@ -70,6 +71,16 @@ def _log_sum(top, scale, total):
     return lse, rest if np.isfinite(lse) else _ZERO
 
 
+@register_jitable
+def _is_query_nan(panel, j):
+    """Return whether the query of a lane has a NaN; False for AMX, which has only its pieces."""
+    of_lane, of_number = (panel.depth * ITEM, ITEM) if is_of_few(panel) else (ITEM, ROW)
+    is_nan = False
+    for d in range(panel.depth if panel.pieces == 0 else 0):
+        is_nan |= np.isnan(read(panel.queries + j * of_lane + d * of_number, _ZERO))
+    return is_nan
+
+
 @linked(int64(PANEL_TYPE, boolean, int64, int64, int64, float64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
 def write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
     """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key."""
@@ -82,7 +93,8 @@ def write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
         place = out.ctypes.data + (h * out.shape[1] + row) * width * ITEM
         counts = total != 0  # 0 if it sees no key, or a bias of -inf hides all; then only NaN is reported
         row_flags = _divide(sums + j * panel.width * ITEM, place, width, total if counts else _ONE)
-        flags |= row_flags if counts else row_flags & _NOT_FINITE
+        if not (np.isnan(total) and _is_query_nan(panel, j)):  # else NaN is the right result
+            flags |= row_flags if counts else row_flags & _NOT_FINITE
         lse[h, row], rest[h, row] = _log_sum(top, scale, total) if counts else (_NOTHING, _ZERO)
         r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
     return flags

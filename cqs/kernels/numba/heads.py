@@ -185,7 +185,7 @@ class Variation:
             return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)
         if self._layouts is not None and (n := self._layouts.masks_together(blocks, tables.most_bytes)):
             return n
-        most_pairs = _MOST_OF_BLOCKS if region.mask.query_step else _MOST_EVALUATED
+        most_pairs = _MOST_OF_BLOCKS if region.mask.query_step and region.mask.has_edges else _MOST_EVALUATED
         most_keys = min(_KEYS_OF_ONE_ROW if region.n_rows == 1 else _MOST_KEYS, self._evaluated_together(tables))
         if region.n_rows * region.n_columns > most_pairs or region.n_columns > most_keys:
             return 0

@@ -48,6 +48,7 @@ class Change(NamedTuple):
     n_sinks: int = 0
     low: float = nan  # the loops leave out tiles whose largest bias is at most this; see `compiled.low_bias`
     high: float = nan  # or more than this, since they have computed these already
+    must_gather: bool = False  # whether the loops list the visible keys even if that takes longer; see `list_keys`
 
 
 class Changes(NamedTuple):
