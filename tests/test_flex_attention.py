@@ -1,5 +1,6 @@
 """Masks that were made for PyTorch's FlexAttention mean the same here."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -139,3 +140,41 @@ def test_a_mask_for_another_number_of_batch_entries_is_refused(batch: tuple[int,
     x = np.ones((*batch, 1, 8, 4))
     with pytest.raises(ShapeError, match=r"`mask` must be made for the 6 entries of a batch \(., .\), got one for 2"):
         cqs.attention(x, x, x, mask=mask)
+
+
+def near(b: Any, h: Any, i: Any, j: Any, width: int = 40) -> Any:
+    return abs(i - j) < width
+
+
+class Widths:
+    def of_entries(self, b: Any, h: Any, i: Any, j: Any) -> Any:
+        return abs(i - j) < 20 + 100 * b
+
+
+@pytest.mark.parametrize(
+    ("function", "lead"),
+    [
+        (partial(near, width=9), (1, 1)),
+        (Widths().of_entries, (B, 1)),
+        (partial(Widths.of_entries, None), (B, 1)),
+        (flex.and_masks(near, flex.or_masks(lambda b, h, i, j: j <= i, near)), (1, 1)),
+        (flex.or_masks(near, lambda b, h, i, j: j <= h), (1, H)),  # with equal blocks
+        (flex.or_masks(near, lambda b, h, i, j: j < 70 * h), (1, H)),
+        (lambda b, h, i, j: near(b, h, i + 5, j), (1, 1)),
+        (lambda *arguments: near(*arguments), (B, H)),
+    ],
+)
+def test_heads_share_what_they_are_known_to_have_in_common(function: Any, lead: tuple[int, int]) -> None:
+    def plain(b: Any, h: Any, i: Any, j: Any) -> Any:
+        return function(b, h, i, j)
+
+    mask = flex.create_block_mask(plain, B, H, T, T, device="cpu", BLOCK_SIZE=SIZE)
+    mask.mask_mod = function
+    assert cqs.plan(*tensors(B, H), mask=mask).problem.mask.lead == lead
+    assert_agrees(mask, flex.create_mask(plain, B, H, T, T, device="cpu"), B, H)
+
+
+def test_a_mask_for_other_heads_is_refused_even_if_they_are_all_alike() -> None:
+    mask = flex.create_block_mask(lambda b, h, i, j: j <= i, B, H + 1, T, T, device="cpu")
+    with pytest.raises(ShapeError, match="must broadcast"):
+        cqs.attention(*tensors(B, H), mask=mask)

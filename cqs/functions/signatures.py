@@ -1,15 +1,13 @@
 """The parameters of a caller's function, and errors that explain them."""
 
-import dis
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FunctionType
 from typing import Any
 
 from cqs.errors import CQSError, OptionError
 
-__all__ = ["described", "of_arrays", "takes", "uses_argument"]
+__all__ = ["described", "of_arrays", "takes"]
 
 _MIXED = ("Implicit conversion to a NumPy array", "Unsupported type <class 'numpy.ndarray'>")  # messages of CuPy
 
@@ -64,15 +62,3 @@ def takes(function: Callable[..., Any], n: int) -> bool:
     except TypeError:
         return False
     return True
-
-
-def uses_argument(function: Callable[..., Any], position: int) -> bool:
-    """Whether a function may use one of its arguments, judging by its bytecode."""
-    if not isinstance(function, FunctionType) or function.__code__.co_argcount <= position:
-        return True
-    code = function.__code__
-    name = code.co_varnames[position]
-    if name in code.co_cellvars or {"locals", "vars", "eval", "exec", "dir"} & set(code.co_names):
-        return True
-    variables = (step.argval for step in dis.get_instructions(code) if "FAST" in step.opname)
-    return any(name in (value if isinstance(value, tuple) else (value,)) for value in variables)

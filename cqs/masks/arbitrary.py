@@ -16,7 +16,8 @@ from cqs.checks import refuse_distributed, refuse_ref
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
-from cqs.functions.signatures import described, of_arrays, takes, uses_argument
+from cqs.functions.signatures import described, of_arrays, takes
+from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
@@ -155,8 +156,9 @@ class Predicate(PerHeadMask):
     Notes
     -----
     The function is evaluated block by block, and never for all T x S pairs at once. The heads of a batch entry share
-    its answers if it does not use `h`, and all heads do if it uses neither `b` nor `h`. That is only known of a plain
-    Python function.
+    its answers if it does not use `h`, and all heads do if it uses neither `b` nor `h`. That is only known of Python
+    functions and methods, also inside `functools.partial`, and inside `and_masks` and `or_masks` of FlexAttention.
+    They may pass `b` and `h` on to such functions, as in `inner(b, h, q_idx + offset, k_idx)`.
 
     To drop empty tiles, a plan evaluates each tile of at most 2^22 pairs, summed over heads, until it is known to be
     partly visible. This takes at most half the time of computing the tile. Larger tiles are assumed to be partly

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from cqs.broadcasting import broadcasts, repeats_along
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.arbitrary import Dense, Predicate, read_tensor
 from cqs.masks.bands import Causal
@@ -135,4 +136,6 @@ class _BlocksOfLength(Blocks):
                 rule, remedy = f"be made for the {prod(batch)} entries of a batch {batch}", "create it with that `B`"
                 raise ShapeError.of("mask", rule, f"one for {len(layout)}", remedy)
             layout = layout.reshape(*batch, *layout.shape[1:])
+        if broadcasts(layout.shape[:-2], (*batch, n_heads)):  # `create_block_mask` repeats it for the B and H it gets
+            layout = layout[tuple(slice(None if repeats_along(layout, n) else 1) for n in range(-layout.ndim, -2))]
         return Blocks(layout, self.size).bind(batch, n_heads, n_queries, n_keys)

@@ -51,6 +51,7 @@ __all__ = [
 MOST_BLOCK_ROWS, MOST_COLUMNS, LEAST_MASKED_ROWS = 512, 4096, 128
 LEAST_STEP = 64  # rows; smaller blocks of a block-sparse mask are computed together if each costs some time
 _LEAST_ITEMS = 32  # as `LEAST_UNITS`, for the compiled kernel, which is as fast with small blocks
+_EVALUATED_LANES = 256  # rows of all heads; for fewer, threads wait for the one that evaluates a mask
 _ROWS_IN_ALL, COLUMNS_IN_ALL = 1024, 4096  # rows that are allowed, and most rows or columns, over all heads of a unit
 PANEL, TILE_KEYS = 64, 96  # compiled kernel: queries of a panel, keys of a tile
 FEW_LANES = 6  # queries whose scores are dot products; with more, a tile is faster
@@ -127,6 +128,7 @@ def numba_block(call: CallShape, block_bytes: int) -> NumbaBlock:
         rows = min(rows, max(table_bytes // _flag_bytes(call) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     if call.is_shared:  # leave work for every thread
         share = call.n_heads * call.n_queries // _LEAST_ITEMS
+        share = max(share, _EVALUATED_LANES // max(call.n_heads, 1) * call.is_evaluated)
         rows = min(rows, max(share // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     return NumbaBlock(rows, min(lanes, rows * call.shared), keys, table_bytes)
 

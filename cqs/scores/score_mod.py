@@ -16,7 +16,8 @@ from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_h
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded, some_tokens
-from cqs.functions.signatures import described, of_arrays, takes, uses_argument
+from cqs.functions.signatures import described, of_arrays, takes
+from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
 

@@ -189,7 +189,7 @@ class Variation:
         most_keys = min(_KEYS_OF_ONE_ROW if region.n_rows == 1 else _MOST_KEYS, self._evaluated_together(tables))
         if region.n_rows * region.n_columns > most_pairs or region.n_columns > most_keys:
             return 0
-        return tables.most_bytes // bytes_of_pairs(region, len(blocks))
+        return tables.most_bytes // bytes_of_pairs(region, blocks)
 
     def tables(self, most: int, tables: BlockTables, blocks: Sequence[range]) -> Iterator[tuple[slice, Tables]]:
         """Yield parts of `masks`, and a table with all blocks of rows for each. `most` is up to `masks_together`."""

@@ -19,10 +19,11 @@ __all__ = ["bytes_of_pairs", "table_of_pairs"]
 _PIECE_BYTES = 160  # temporary bytes for each block of rows and run of keys
 
 
-def bytes_of_pairs(region: Region, n_blocks: int) -> int:
-    """Return the bytes that `table_of_pairs` needs for each mask."""
-    of_row = sum(max(len(keys), WORD_BYTES) for keys in region.keys)  # booleans or words, whichever are larger
-    return region.n_rows * of_row + n_blocks * (3 * region.n_columns + _PIECE_BYTES * len(region.keys))
+def bytes_of_pairs(region: Region, blocks: Sequence[range]) -> int:
+    """Return the bytes of the largest arrays of `table_of_pairs` for each mask: booleans of a block, or all words."""
+    booleans = (max(map(len, blocks)) + 3 * len(blocks)) * region.n_columns
+    words = WORD_BYTES * region.n_rows * sum(n_words(len(keys)) for keys in region.keys)
+    return max(booleans, words) + _PIECE_BYTES * len(blocks) * len(region.keys)
 
 
 def table_of_pairs(region: Region, masks: Sequence[Mask], blocks: Sequence[range], most_pairs: int) -> Tables:
@@ -42,6 +43,7 @@ def table_of_pairs(region: Region, masks: Sequence[Mask], blocks: Sequence[range
         of_block = words[:, places[n] : places[n + 1]].reshape((len(masks), -1, len(rows)), copy=False)
         for j, (a, b) in enumerate(pairwise(starts)):
             of_block[:, word_starts[j] : word_starts[j + 1]] = words_of(seen[..., a:b])
+        del seen  # before the next are made
     first, n_keys, n_full = np.stack([_hulls(some[..., a:b], every[..., a:b]) for a, b in pairwise(starts)], axis=-1)
     is_piece = n_keys > 0
     of_masks, of_blocks, chunks = np.nonzero(is_piece)

@@ -204,7 +204,9 @@ class BlockTables:
         most_pairs = self._pairs_at_once(rows) if self.region.mask.has_edges else MOST_PAIRS
         most_kept = max(self.most_bytes // (2 * WORD_BYTES * len(rows)), 1) * BITS  # keys in half a table
         unit = _in_tiles(min(most_pairs // len(rows), most_kept))
-        width = max(min(most_pairs // min(len(rows), _EVALUATED_ROWS), most_kept) // unit, 1) * unit
+        # beside blocks, the rest of a mask need not be evaluated for most narrow rectangles
+        height = len(rows) if self.region.mask.query_step else min(len(rows), _EVALUATED_ROWS)
+        width = max(min(most_pairs // height, most_kept) // unit, 1) * unit
         for whole in wholes:
             for n in range(0, len(whole.columns), width):
                 piece = whole.part(n, n + width)
