@@ -191,7 +191,7 @@ def with_locals(b: int, h: int, q_idx: Any, k_idx: Any) -> Any:
         (lambda b, h, i, j: (i - j) % 5 != b + h, (2, 3)),
         (of_anything, (2, 3)),
         (with_locals, (2, 3)),
-        (partial(of_heads), (2, 3)),
+        (partial(of_heads), (1, 3)),
     ],
 )
 def test_heads_share_a_function_that_does_not_use_them(function: Any, lead: tuple[int, ...]) -> None:
