@@ -230,3 +230,19 @@ def test_a_head_that_only_an_inner_function_uses_counts() -> None:
     x = np.random.default_rng(0).standard_normal((4, 50, 4))
     due = cqs.attention(x, x, x, mask=np.arange(50) < 10 + 10 * np.arange(4)[:, None, None])
     np.testing.assert_allclose(cqs.attention(x, x, x, mask=Predicate(sees)), due, atol=1e-12)
+
+
+def test_a_wrapper_is_checked_again_only_around_another_function(monkeypatch: pytest.MonkeyPatch) -> None:
+    def shifted(*inner: Any) -> Predicate:
+        return Predicate(lambda b, h, q, k: inner[0](q + 1, k))
+
+    def causal(q: Any, k: Any) -> Any:
+        return k <= q
+
+    cqs.plan(X, X, X, mask=shifted(causal))
+    with pytest.raises(OptionError, match="each pair"):
+        cqs.plan(X, X, X, mask=shifted(lambda q, k: k <= np.asarray(q).max()))
+    checked = []
+    monkeypatch.setattr("cqs.functions.probing._dependent_pair", lambda *arguments: checked.append(arguments))
+    cqs.plan(X, X, X, mask=shifted(causal))
+    assert not checked

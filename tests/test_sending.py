@@ -17,7 +17,7 @@ from problems import ON_NUMPY
 import cqs
 from cqs.engines import LocalEngine
 from cqs.errors import OptionError
-from cqs.functions.global_values import globals_of, refuse_other_globals
+from cqs.functions.global_values import difference_in_globals, globals_of
 from cqs.masks import Blocks, Causal, Documents, Predicate, Ranges, SlidingWindow
 from cqs.scores import Relative
 from cqs.sources import open_inputs
@@ -236,14 +236,15 @@ def raised(score: Any, b: int, h: int, i: Any, j: Any, by: float) -> Any:
     return score + by * near(b, h, i, j)
 
 
-def test_workers_with_other_globals_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_workers_with_other_globals_are_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
     attend = partial(cqs.attention, *inputs()[..., :60, :], kernel="numpy", workers=3)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         for options in {"mask": Predicate(near) & Causal()}, {"score_mod": partial(raised, by=2)}:
             monkeypatch.setitem(globals(), "LIMIT", 10)
             assert np.array_equal(attend(**options, engine=pool), attend(**options))
             monkeypatch.setitem(globals(), "LIMIT", 11)
-            with pytest.raises(OptionError, match=r"`LIMIT`, which `near` reads.* 10 in place of 11.*partial"):
+            with pytest.warns(RuntimeWarning, match=r"`near` reads the global `LIMIT`.* 10 in place of 11.*partial"):
                 attend(**options, engine=pool)
 
 
@@ -254,7 +255,8 @@ def test_global_tables_may_differ_only_by_rounding(library: str, shape: Any, mon
     monkeypatch.setitem(globals(), "LIMIT", table)
     of_caller = globals_of([near])
     table *= 1 + 2e-7
-    refuse_other_globals(of_caller, [near])
+    assert difference_in_globals(of_caller, [near]) is None
     table *= 1.001
-    with pytest.raises(OptionError, match="other numbers"):
-        refuse_other_globals(of_caller, [near])
+    assert "other numbers" in str(difference_in_globals(of_caller, [partial(print, near)]))
+    monkeypatch.setitem(globals(), "LIMIT", table * 1j if shape else 1 << 20_000)  # which have no sample
+    assert not globals_of([near])

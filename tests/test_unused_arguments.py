@@ -66,3 +66,17 @@ def test_passing_it_to_a_function_that_ignores_it_is_no_use(function: Any) -> No
 )
 def test_anything_else_is(function: Any) -> None:
     assert uses_argument(function, 0)
+
+
+def test_so_is_its_name_in_a_formula_but_not_in_a_docstring() -> None:
+    def documented(h: int) -> None:
+        """Ignore h."""
+
+    assert uses_argument(lambda h, compute: compute("2*(h+1)"), 0)  # numexpr looks into its caller's frame
+    assert not uses_argument(documented, 0)
+
+
+def test_combinations_of_transformers_use_what_their_parts_use() -> None:
+    masks = pytest.importorskip("transformers.masking_utils")
+    function = masks.and_masks(masks.or_masks(masks.causal_mask_function), masks.padding_mask_function(None))
+    assert [uses_argument(function, position) for position in (0, 1)] == [True, False]

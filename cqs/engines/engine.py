@@ -5,6 +5,7 @@ import os
 import platform
 import sys
 import threading
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
@@ -25,7 +26,7 @@ from cqs.engines.executors import explained_pickling, has_method, n_workers_of, 
 from cqs.engines.turns import Accept, Turns
 from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
-from cqs.functions.global_values import Samples, globals_of, refuse_other_globals
+from cqs.functions.global_values import Samples, difference_in_globals, globals_of
 from cqs.machine import available_cpus
 from cqs.masks.samples import parts_of_caller
 from cqs.schedule import Plan, Setting, Task
@@ -204,16 +205,18 @@ class ExecutorEngine:
         arrays, so they are also stopped, and waited for.
         """
         refuse_other_threads(worker)
-        pending: deque[Future[list[TaskResult]]] = deque()
+        pending: deque[Future[list[_Outcome]]] = deque()
         emit, stop = worker.emit, _LocalEvent()
-        caller = _this_process(), Modes.of_this_thread(), globals_of(_functions_of(worker))
+        state = _this_process(), Modes.of_this_thread(), globals_of(_functions_of(worker))
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 
         def pass_on() -> None:
             with explained_pickling():
-                result = result_of(pending[0], self.executor).pop()
+                result, warning = result_of(pending[0], self.executor).pop()
             pending.popleft()
+            if warning is not None:
+                warnings.warn(warning, RuntimeWarning, stacklevel=1)
             if emit is not None:
                 for event in result.events:
                     emit(event)
@@ -222,7 +225,7 @@ class ExecutorEngine:
         try:
             for i in range(len(plan)) if tasks is None else tasks:
                 task = plan.task(i)
-                run = partial(_run_on_own_threads, *caller, stop, sent.for_task(task))
+                run = partial(_run_on_own_threads, *state, stop, sent.for_task(task))
                 with explained_pickling():  # Dask pickles here, other executors later
                     pending.append(self.executor.submit(_InContext(run, copy_context()), task, self.threads))
                 most = self._most_in_flight(plan.setting)  # asks Dask's scheduler
@@ -242,6 +245,13 @@ class ExecutorEngine:
         return max(in_flight, 2 * n_workers_of(self.executor)) if may_grow else in_flight
 
 
+class _Outcome(NamedTuple):
+    """The result of a task, and a warning for the caller, who may not see those of another process."""
+
+    result: TaskResult
+    warning: str | None
+
+
 class _LocalEvent(threading.Event):
     """An event that can be sent to another process, where it is never set."""
 
@@ -256,12 +266,12 @@ class _InContext:
     Its result comes in a list, for the caller to take out: a thread of the executor may keep the future for a while.
     """
 
-    function: Callable[..., TaskResult]
+    function: Callable[..., _Outcome]
     context: Context | None = None
 
     __name__ = "attention"  # Dask names a task without one by its `repr`, which formats all its arrays
 
-    def __call__(self, *arguments: Any) -> list[TaskResult]:
+    def __call__(self, *arguments: Any) -> list[_Outcome]:
         return [self.function(*arguments) if self.context is None else self.context.run(self.function, *arguments)]
 
     def __reduce__(self) -> tuple[type, tuple[object]]:
@@ -288,7 +298,7 @@ def _functions_of(worker: Worker) -> list[object]:
 
 def _run_on_own_threads(
     caller: _Process, modes: Modes, values: Samples, stop: threading.Event, worker: Worker, task: Task, threads: int
-) -> TaskResult:
+) -> _Outcome:
     """Run a task. In another process than the caller's, PyTorch gets no more threads than the task has.
 
     After a fork it gets one, or it would wait for ever for threads that are gone; also when it pickles the result.
@@ -298,16 +308,16 @@ def _run_on_own_threads(
     if not is_caller:
         is_forked = multiprocessing.parent_process() and multiprocessing.get_start_method(allow_none=True) == "fork"
         limit_torch(1 if is_forked or here.pid != _IMPORTED_BY else threads)
-        refuse_other_globals(values, _functions_of(worker))
+    warning = None if is_caller or not values else difference_in_globals(values, _functions_of(worker))
     with stopped_by(stop), modes.entered():
         result = worker.run(task, threads)
     if is_caller or not result.events:
-        return result
+        return _Outcome(result, warning)
     name = f"{here.machine} {here.pid}"  # since each process has a "MainThread"
     # processes of one machine share its counter, whereas the time of day may jump, as after sleep
     shift = 0.0 if here.machine == caller.machine else here.zero - caller.zero
     events = (replace(x, lane=f"{name}: {x.lane}", start=x.start + shift, stop=x.stop + shift) for x in result.events)
-    return replace(result, events=tuple(events))
+    return _Outcome(replace(result, events=tuple(events)), warning)
 
 
 def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:

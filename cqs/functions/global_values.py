@@ -5,7 +5,8 @@ Functions are pickled by name. A worker calls them with its own globals: those f
 
 import dis
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from contextlib import suppress
+from functools import lru_cache, partial
 from math import prod
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
@@ -13,12 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from array_api_compat import is_torch_array
 
-from cqs.errors import OptionError
-
-__all__ = ["Samples", "globals_of", "refuse_other_globals"]
+__all__ = ["Samples", "difference_in_globals", "globals_of"]
 
 _MOST_NUMBERS = 64  # that are taken of an array, for each task
-_GOLDEN = 0.618034  # of all numbers, between two that are taken; even steps might stay in one column
+_STEP = 0.618034  # share of an array from one of them to the next; a 64th might always reach the same column
 _ROUNDING = 1e-6  # of its largest number, by which a table may differ that another processor has computed
 _INNER = "function", "func", "__func__", "__wrapped__"  # of our own wrappers, `partial`, methods and decorators
 
@@ -57,23 +56,28 @@ def globals_of(functions: Iterable[object]) -> Samples:
     return {names: sample for names, sample in found.items() if names[1] not in assigned}
 
 
-def refuse_other_globals(of_caller: Samples, functions: Iterable[object]) -> None:
-    """Raise an `OptionError` if the functions would read other values here than the caller's `globals_of` them."""
+def difference_in_globals(of_caller: Samples, functions: Iterable[object]) -> str | None:
+    """Return a warning if the functions read other values here than the caller's `globals_of` them.
+
+    That is no error: the value may only be logged, or be a cache.
+    """
     for (function, name), own in globals_of(functions).items():
         if not (due := of_caller.get((function, name), own)).is_like(own):
-            rule = f"have workers whose global `{name}`, which `{function}` reads, is the caller's"
-            got = "one with other numbers" if own.text == due.text else f"one with {own.text} in place of {due.text}"
-            remedy = f"make it a parameter, and send it along by `functools.partial({function}, {name}={name})`"
-            raise OptionError.of("engine", rule, got, remedy)
+            got = "other numbers" if own.text == due.text else f"{own.text:.40} in place of {due.text:.40}"
+            return (
+                f"The result may be wrong: `{function}` reads the global `{name}`, for which a worker has {got}; "
+                f"make it a parameter, and send it along by `functools.partial(function, {name}={name})`"
+            )
+    return None
 
 
 def _unwrapped(outer: Any) -> Iterator[FunctionType]:
     """Yield the Python functions that a callable is made of."""
-    if isinstance(outer, FunctionType):
-        yield outer
+    given = (*outer.args, *outer.keywords.values()) if isinstance(outer, partial) else ()
+    yield from (x for x in (outer, type(outer).__call__, *given) if isinstance(x, FunctionType))
     for name in _INNER:
         if name in dir(outer):  # unlike `hasattr`, this ends for objects that make up any attribute
-            yield from _unwrapped(getattr(outer, name))
+            yield from _unwrapped(getattr(outer, name, None))
 
 
 @lru_cache(maxsize=64)
@@ -85,15 +89,15 @@ def _names(code: CodeType, operation: str) -> tuple[str, ...]:
 
 def _sample_of(x: Any) -> _Sample | None:
     """Return the sample of a plain value, or of an array of real numbers; None for anything else."""
-    if _is_plain(x):
-        return _Sample(repr(x))
-    is_tensor = type(x).__name__ in ("Tensor", "Parameter") and is_torch_array(x) and str(x.layout) == "torch.strided"
-    if not (x.is_cpu and not x.is_complex() if is_tensor else isinstance(x, np.ndarray) and x.dtype.kind in "biuf"):
-        return None
-    size = prod(x.shape)
-    places = np.arange(size) if size <= _MOST_NUMBERS else (np.arange(_MOST_NUMBERS) * _GOLDEN % 1 * size).astype(int)
-    some = x[np.unravel_index(places, x.shape)] if size > 1 else x
-    return _Sample(f"shape {tuple(x.shape)}", tuple(np.array(some.tolist(), float).ravel().tolist()))
+    with suppress(Exception):  # of any type, from sparse, quantised or complex tensors, or an endless integer
+        if _is_plain(x):
+            return _Sample(repr(x))
+        if isinstance(x, np.ndarray) or (is_torch_array(x) and x.is_cpu):
+            size, numbers = prod(x.shape), np.arange(_MOST_NUMBERS)
+            places = numbers[:size] if size <= _MOST_NUMBERS else (numbers * _STEP % 1 * size).astype(int)
+            some: Any = x[np.unravel_index(places, x.shape)] if size > 1 else x.reshape(-1)
+            return _Sample(f"shape {tuple(x.shape)}", tuple(map(float, some.tolist())))
+    return None
 
 
 def _is_plain(x: object) -> bool:

@@ -26,7 +26,7 @@ __all__ = ["checked_calling", "needed_calling", "refusing_sharded", "some_tokens
 Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
 
 _ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others: scattered ones, and suspects
-_MOST_TRIED = 64
+_MOST_TRIED, _MOST_NESTED = 64, 4
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
 _SHARDED = "FSDPModule", "FullyShardedDataParallel"  # names of classes, whose places depend on the version of PyTorch
 
@@ -292,9 +292,9 @@ def _differ(found: npt.NDArray[Any], expected: npt.NDArray[Any], block: npt.NDAr
     return ~np.asarray(is_close | (is_near & np.isfinite(size)), np.bool_)
 
 
-def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:
-    """Return the code of a function, and the plain values that it uses; empty if it uses more than these and arrays."""
-    if not isinstance(function, FunctionType):
+def _identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tuple[Hashable, ...]:
+    """Return the code of a function, and the plain values, arrays and such functions that it uses; else ()."""
+    if not isinstance(function, FunctionType) or depth == 0 or vars(function):
         return ()
     try:
         used_values = [cell.cell_contents for cell in function.__closure__ or ()]
@@ -302,11 +302,17 @@ def _identity_of(function: Callable[..., Any]) -> tuple[Hashable, ...]:
         return ()
     used_values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     used_values += [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
-    used_values = [x.item() if isinstance(x, np.generic) else x for x in used_values]
-    plain = [_flatness(x) if hasattr(x, "dtype") and hasattr(x, "shape") else x for x in used_values]
-    plain = [x for x in plain if not isinstance(x, ModuleType)]
-    is_known = all(x is None or isinstance(x, bool | int | float | str) for x in plain)
-    return (function.__code__, *plain) if is_known else ()
+    used_values = [x for some in used_values for x in ((len(some), *some) if type(some) is tuple else (some,))]
+    parts = [_part_of_identity(x, depth - 1) for x in used_values if not isinstance(x, ModuleType)]
+    return (function.__code__, *parts) if all(parts) else ()
+
+
+def _part_of_identity(x: Any, depth: int) -> tuple[Hashable, ...]:
+    """Return what stands for a value that a function uses; empty if nothing can."""
+    x = x.item() if isinstance(x, np.generic) else x
+    if hasattr(x, "dtype") and hasattr(x, "shape"):
+        return (_flatness(x),)
+    return (x,) if isinstance(x, int | float | str | None) else _identity_of(x, depth)
 
 
 def _flatness(x: Any) -> str:

@@ -1,10 +1,12 @@
 """Whether a caller's function uses `b` or `h`. If not, one answer serves all batch entries or heads.
 
-A wrong no would give wrong results, and a wrong yes only takes time. So whatever is not understood counts as a use.
+A wrong no would give wrong results, and a wrong yes only takes time. So unknown operations count as a use, and so do
+the usual ways to look up a variable by its name.
 """
 
 import dis
 import functools
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from types import CodeType, FunctionType, MethodType
@@ -14,7 +16,9 @@ __all__ = ["uses_argument"]
 
 _MOST_DEPTH = 8  # of calls that are followed, which may be recursive
 _PLACEHOLDER = getattr(functools, "Placeholder", object())  # since Python 3.14
-_REFLECTIVE = {"locals", "vars", "eval", "exec", "dir", "f_locals"}
+_REFLECTIVE = {"locals", "vars", "eval", "evaluate", "re_evaluate", "exec", "dir", "f_locals"}
+_JOINING = {("torch.nn.attention.flex_attention", "mask_mods"), ("transformers.masking_utils", "mask_functions")}
+_OTHER_USE = None, 0  # in place of a function that gets the argument, and its position there
 _ARGUMENT = "<argument>"  # on the stack, beside names of outer variables, and None for any other value
 _PLAIN_LOADS = "LOAD_FAST", "LOAD_FAST_LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_BORROW_LOAD_FAST_BORROW"
 _OPERANDS = {"LOAD_CONST": 0, "LOAD_SMALL_INT": 0, "BINARY_OP": 2, "BINARY_SUBSCR": 2}  # each has one result
@@ -38,13 +42,17 @@ def uses_argument(function: Any, position: int, depth: int = _MOST_DEPTH) -> boo
 
 
 def _receivers(function: FunctionType, position: int) -> list[tuple[Any, int]]:
-    """Return each function that gets an argument, and at which position. It is None for any other use."""
-    code, is_of_flex = function.__code__, function.__globals__.get("__name__") == "torch.nn.attention.flex_attention"
-    if is_of_flex and code.co_name in ("and_mask", "or_mask") and code.co_freevars == ("mask_mods",):
-        return [(part, position) for part in _outer(function, "mask_mods")]  # they only take the device of `b`
-    if code.co_varnames[position] in code.co_cellvars or _REFLECTIVE & set(code.co_names):
-        return [(None, 0)]
-    return [(callee and _outer(function, callee), n) for callee, n in _uses(code, code.co_varnames[position])]
+    """Return each function that gets an argument, and at which position; or `_OTHER_USE`."""
+    code, name = function.__code__, function.__code__.co_varnames[position]
+    if (
+        code.co_name in ("and_mask", "or_mask")
+        and (function.__globals__.get("__name__"), *code.co_freevars) in _JOINING
+    ):
+        return [(part, position) for part in _outer(function, code.co_freevars[0])]  # they only take the device of `b`
+    texts = " ".join(x for x in code.co_consts if isinstance(x, str) and x != function.__doc__)  # formulas of numexpr
+    if name in code.co_cellvars or name in re.findall(r"\w+", texts) or _REFLECTIVE & set(code.co_names):
+        return [_OTHER_USE]
+    return [(callee and _outer(function, callee), n) for callee, n in _uses(code, name)]
 
 
 def _outer(function: FunctionType, name: str) -> Any:
@@ -84,4 +92,4 @@ def _uses(code: CodeType, name: str) -> Iterator[tuple[str | None, int]]:
 
 def _lost(stack: list[str | None]) -> list[tuple[None, int]]:
     """Return an unknown use if the argument is on a stack that cannot be followed any further."""
-    return [(None, 0)] if _ARGUMENT in stack else []
+    return [_OTHER_USE] if _ARGUMENT in stack else []

@@ -104,7 +104,7 @@ class MaskCarrier(torch.Tensor):
 
     def to(self, *args: Any, **kwargs: Any) -> Any:
         """Keep the rule on any device. In another dtype, as a copy, or if they were kept, return the numbers."""
-        like = torch.empty(0, dtype=self.dtype, device=self.device).to(*args, **kwargs)
+        like = torch.empty((0, 0, 0, 0), dtype=self.dtype, device=self.device).to(*args, **kwargs)
         if like.dtype == self.dtype and not kwargs.get("copy"):
             if like.device == self.device:
                 return self

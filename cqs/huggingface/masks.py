@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 
 from cqs.backend.arrays import may_have_derivative
-from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
@@ -87,7 +87,7 @@ def _carrier(
         return _transformers_mask("eager_mask", queries, keys, **arguments).to(device=moved_to)
 
     carrier.cqs_part, carrier.cqs_new = part, numbers
-    carrier.cqs_moved = lambda device: _carrier(queries, keys, mask, device, **arguments)
+    carrier.cqs_moved = untraced(lambda device: _carrier(queries, keys, mask, device, **arguments))
     return carrier
 
 

@@ -325,7 +325,8 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     if is_lazy or (hasattr(array, "shape") and not is_array_api_obj(array)):
         rule = "be an array in memory, or a memory map"
         remedy = "for data on disk, write a `.npy` file and give `np.load(path, mmap_mode='r')`"
-        raise BackendError.of(name, rule, type(array).__name__, remedy)
+        got = f"a lazy {type(array).__name__} of more than {_MOST_LOADED} elements" if is_lazy else type(array).__name__
+        raise BackendError.of(name, rule, got, f"{remedy}, or load it by `np.asarray`")
     if isinstance(array, np.ma.MaskedArray):
         rule, remedy = "be an array without a mask of its own", "join that to it, as in `x.filled(False)`"
         raise BackendError.of(name, rule, "MaskedArray", remedy)

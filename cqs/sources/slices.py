@@ -128,7 +128,8 @@ class SliceInput(OnDisk):
     @property
     def first(self) -> npt.NDArray[Any] | None:
         """The first token of all heads, if slices are views of memory. Otherwise None."""
-        return _first_if_viewed(self.array, lambda lead: self.read(lead, 0, min(self.shape[-2], 1)))
+        with self.turn:
+            return _first_if_viewed(self.array, lambda lead: self.read(lead, 0, min(self.shape[-2], 1)))
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> npt.NDArray[Any]:
         """Read some tokens, of some heads or all heads.
@@ -280,7 +281,7 @@ class SliceOutput(OnDisk):
     @property
     def first(self) -> npt.NDArray[Any] | None:
         """See `SliceInput.first`. Also None if the array cannot be read before it is written."""
-        with suppress(Exception):  # libraries raise errors of any type
+        with suppress(Exception), self.turn:  # libraries raise errors of any type
             return _first_if_viewed(self.array, lambda lead: np.asarray(self.array[(*lead, slice(0, 1), slice(None))]))
         return None
 
