@@ -77,3 +77,12 @@ def test_short_heads_with_blocks_beside_an_array_share_a_call(monkeypatch: pytes
     mask = Blocks(rng.random((4, 16, 16)) < 0.3, 16) | (np.arange(256)[None] % 37 == 0)
     monkeypatch.setattr("cqs.kernels.per_head.copy_into", None)  # of the result of one head
     assert_exact(cqs.attention(*x, mask=mask, workers=1), *x, mask=mask)
+
+
+def test_short_heads_do_not_evaluate_a_function_far_from_their_blocks() -> None:
+    x, n_pairs = np.random.default_rng(0).standard_normal((3, 4, 512, 8), dtype=np.float32), []
+    function = Predicate(lambda b, h, i, j: n_pairs.append(i.size * j.size) or (i + j + h) % 3 > 0)
+    mask = Blocks(np.eye(4, k=1, dtype=bool), 128) & function
+    out = cqs.attention(*x, mask=mask, workers=1)
+    assert sum(n_pairs) < 4 * 512 * 512 / 3
+    assert_exact(out, *x, mask=mask)

@@ -44,10 +44,8 @@ def uses_argument(function: Any, position: int, depth: int = _MOST_DEPTH) -> boo
 def _receivers(function: FunctionType, position: int) -> list[tuple[Any, int]]:
     """Return each function that gets an argument, and at which position; or `_OTHER_USE`."""
     code, name = function.__code__, function.__code__.co_varnames[position]
-    if (
-        code.co_name in ("and_mask", "or_mask")
-        and (function.__globals__.get("__name__"), *code.co_freevars) in _JOINING
-    ):
+    module = function.__globals__.get("__name__")
+    if code.co_name in ("and_mask", "or_mask") and (module, *code.co_freevars) in _JOINING:
         return [(part, position) for part in _outer(function, code.co_freevars[0])]  # they only take the device of `b`
     texts = " ".join(x for x in code.co_consts if isinstance(x, str) and x != function.__doc__)  # formulas of numexpr
     if name in code.co_cellvars or name in re.findall(r"\w+", texts) or _REFLECTIVE & set(code.co_names):

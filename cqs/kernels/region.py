@@ -34,6 +34,7 @@ from cqs.types import Array, Booleans, Integers, Namespace
 __all__ = ["Region"]
 
 _MOST_KEPT = 512  # hidden rectangles that are cached, and runs of columns
+_FEW_KEYS = 256  # that are evaluated in about the time that it takes to find those in reach
 _FEW_RUNS = 8  # of keys, that the mask is asked about one by one
 _EDGES_OF_A_RUN = 2  # with more, rows see most runs of keys
 
@@ -282,7 +283,7 @@ class Region(Axes):
     def pairs(self, masks: Sequence[Mask], rows: range) -> Iterator[Booleans]:
         """Yield which columns the rows see under each of some masks, `(rows, columns)`, for all pairs at once."""
         if len(self.queries) == len(self.keys) == 1 and not self.foreign:
-            return (mask.block(self.queries[0][rows.start : rows.stop], self.keys[0]) for mask in masks)
+            return (_block_of(mask, self.queries[0][rows.start : rows.stop], self.keys[0]) for mask in masks)
         numbers = np.arange(rows.start, rows.stop)
         queries, keys = self.tokens_of(numbers), np.concatenate([np.arange(run.start, run.stop) for run in self.keys])
         owned = np.repeat(self.owned[self.runs_of(numbers)], self.key_starts[1], axis=1)
@@ -351,3 +352,13 @@ class Region(Axes):
         owned = np.ones((len(self.queries), len(self.keys)), bool)
         owned[tuple(np.array(list(self.foreign), np.int64).reshape(-1, 2).T)] = False
         return owned
+
+
+def _block_of(mask: Mask, queries: range, keys: range) -> Booleans:
+    """Return `Mask.block`. A function beside blocks may be slow, so it is not evaluated before or after those."""
+    if mask.has_edges or not mask.query_step or len(keys) <= _FEW_KEYS:
+        return mask.block(queries, keys)
+    seen = np.zeros((len(queries), len(keys)), bool)
+    for hull in merged([*mask.may_reach(queries, keys)], len(keys)):
+        seen[:, hull.start - keys.start : hull.stop - keys.start] = mask.block(queries, hull)
+    return seen

@@ -12,6 +12,7 @@ from cqs.schedule.task import largest_cut
 __all__ = [
     "BACKWARD_LANES",
     "BACKWARD_TABLES",
+    "BITS",
     "COLUMNS_IN_ALL",
     "FEW_LANES",
     "LEAST_MASKED_ROWS",
@@ -31,6 +32,7 @@ __all__ = [
     "SPAN_BYTES",
     "TILE_KEYS",
     "TILE_WIDTH",
+    "WORD_BYTES",
     "NumbaBlock",
     "UnitShape",
     "backward_table_bytes",
@@ -60,6 +62,7 @@ BACKWARD_LANES = 256  # queries that the compiled backward pass computes togethe
 BACKWARD_TABLES = 8  # tables that a thread of the compiled backward pass holds, and temporary arrays of their size
 MOST_HEAD_SUMS = 1 << 18  # numbers in the gradient of one head's bias, if heads share a call of the backward pass
 PAGE_KEYS = 64  # keys whose sums the compiled backward pass resets and adds together
+BITS, WORD_BYTES = 32, 4  # of a word, which says for each of some keys whether a row sees it
 LINE_BYTES = 64  # of a cache line
 LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
@@ -128,14 +131,15 @@ def numba_block(call: CallShape, block_bytes: int) -> NumbaBlock:
         rows = min(rows, max(table_bytes // _flag_bytes(call) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     if call.is_shared:  # leave work for every thread
         share = call.n_heads * call.n_queries // _LEAST_ITEMS
-        share = max(share, _EVALUATED_LANES // max(call.n_heads, 1) * call.is_evaluated)
+        if call.is_evaluated:
+            share = max(share, _EVALUATED_LANES // max(call.n_heads, 1))
         rows = min(rows, max(share // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
     return NumbaBlock(rows, min(lanes, rows * call.shared), keys, table_bytes)
 
 
 def _flag_bytes(call: CallShape) -> int:
     """Return the bytes of a row with a bit for each key. The bits of each chunk begin a new word."""
-    return call.n_keys // 8 + 4 * max(call.n_chunks, 1)
+    return WORD_BYTES * (call.n_keys // BITS + max(call.n_chunks, 1))
 
 
 def _is_evaluated_for_all(call: CallShape) -> bool:

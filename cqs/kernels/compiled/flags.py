@@ -4,7 +4,7 @@ import numpy as np
 from numba import int64, types, void
 from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
 
-from cqs.kernels.numba.flags import BITS, WORD_BYTES
+from cqs.schedule.block_sizes import BITS, WORD_BYTES
 
 from .decorators import linked
 from .reading import ROW, nth, padded, read, write
@@ -12,7 +12,7 @@ from .words import bits_before, hide_unset
 
 __all__ = ["hide_flagged", "seen_by_flags"]
 
-_WORD = np.uint32(0)
+_WORD, _INTEGER_BITS = np.uint32(0), 64
 
 
 @linked(types.UniTuple(int64, 4)(*[int64] * 6))
@@ -27,8 +27,13 @@ def seen_by_flags(words, first, end, n_rows, lane, n_lanes):
         asked = bits_before(end - key, BITS) & ~bits_before(first - key, BITS)
         is_mixed |= every & asked != asked
         if some & asked != 0:
-            least, most = min(least, key + trailing_zeros(some & asked)), key + 64 - leading_zeros(some & asked)
-    return (least, end, first, most) if is_mixed else (first, first, end, end)
+            least, most = (
+                min(least, key + trailing_zeros(some & asked)),
+                key + _INTEGER_BITS - leading_zeros(some & asked),
+            )
+    if is_mixed:
+        return least, end, first, most  # no key is from `end` on and before `first`
+    return first, first, end, end
 
 
 @linked(void(*[int64] * 9))

@@ -9,8 +9,7 @@ from numba import boolean, int64, types, void
 from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba.flags import BITS
-from cqs.schedule.block_sizes import LINE_BYTES, TILE_KEYS
+from cqs.schedule.block_sizes import BITS, LINE_BYTES, TILE_KEYS
 
 from .decorators import linked
 from .mask_array import WORD_ITEMS, next_in_band, shown_word

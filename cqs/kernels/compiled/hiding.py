@@ -7,8 +7,8 @@ from llvmlite import ir
 from numba import boolean, int64, types, void
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba.flags import WORD_BYTES
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED
+from cqs.schedule.block_sizes import WORD_BYTES
 
 from .decorators import compiled, linked
 from .flags import hide_flagged, seen_by_flags
@@ -203,7 +203,7 @@ def _in_list(keys, number):
 def seen_by_lanes(keys, n_rows, lane, n_lanes, between):
     """Return four numbers of keys: all lanes see those between the inner two, and none sees any beyond the outer two.
 
-    For BOUNDED keys, the bounds of each lane are written to `between`, for `hide`.
+    For BOUNDED keys, the bounds of each lane are written to `between`, for `hide`, which otherwise has words there.
     """
     end = keys.first + keys.n
     if keys.kind == ALL_SEEN or keys.n == 0:

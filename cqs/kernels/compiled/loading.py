@@ -21,8 +21,8 @@ __all__ = ["QuickCache"]
 
 # the files of `cqs` that compiled code is made of, including those that it takes constants and types from
 _SOURCES = (
-    "kernels/compiled/*.py", "kernels/numba/flags.py", "kernels/numba/scores.py", "kernels/numba/tables.py",
-    "masks/random_pairs.py", "schedule/block_sizes.py",
+    "kernels/compiled/*.py", "kernels/numba/scores.py", "kernels/numba/tables.py", "masks/random_pairs.py",
+    "schedule/block_sizes.py",
 )  # fmt: skip
 
 

@@ -29,7 +29,7 @@ from .number import IS_DOUBLE, ITEM, REAL, as_real
 from .panels import Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch
-from .results import TINY, are_valid, write_rows
+from .results import TINY, are_finite, are_valid, write_rows
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
@@ -178,7 +178,7 @@ def _attend_item(
     queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
     lse, rest, begins, ends, lanes_a_row, pieces,
 ):  # fmt: skip
-    """Compute attention for the query heads of an item. Return whether the result is valid, and the number of keys."""
+    """Compute attention for the query heads of an item. Return the flags of `write_rows`, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
     first_row, end_row, first_run, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
@@ -215,7 +215,7 @@ def _attend_item(
     result_flags, first_head = 0, batch * (out.shape[0] // queries.shape[0]) + head
     for n in range(n_panels if ends else 0):
         result_flags |= write_rows(panel_of(block, n), is_kept, room.rows, first_head, first_row, scale, out, lse, rest)
-    return are_valid(result_flags), n_keys
+    return result_flags, n_keys
 
 
 @compiled(
@@ -296,18 +296,19 @@ def attend(
         n_lanes = items[item, 3] * (end_row - first_row)
         head = items[item, 0] * (out.shape[0] // queries.shape[0]) + items[item, 2]
         changing = change_of_head(_with_gathering(Change(*change), (must_gather,)), of_heads, slopes, head)
-        is_fit, n_keys = _attend_item(
+        result_flags, n_keys = _attend_item(
             queries, shifts_at, chunks, query_factor, factor, scale, items[item],
             (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
             room, most_keys, out, lse, rest, begins, ends, lanes_a_row,
             item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys
-        has_other_way = item_pieces > 0 or (not must_gather and can_list(changing, of_keys, end_row - first_row))
-        if not is_fit and has_other_way and begins and ends:
-            item_pieces, must_gather = 0, True  # hidden keys may be NaN, as in the unused slots of a cache
+        # hidden keys may be NaN, as in the unused slots of a cache
+        may_gather = not (must_gather or are_finite(result_flags)) and can_list(changing, of_keys, end_row - first_row)
+        if not are_valid(result_flags) and (item_pieces > 0 or may_gather) and begins and ends:
+            item_pieces, must_gather = 0, may_gather
             continue
-        is_left[item] = not is_fit
+        is_left[item] = not are_valid(result_flags)
         if n_scores >= most_scores:
             break
         item, item_pieces, must_gather = next_item(address_of(turn)), pieces, False

@@ -13,8 +13,7 @@ from numba import int64, types, void
 from numba.cpython.unsafe.numbers import leading_zeros, trailing_zeros
 from numba.extending import register_jitable
 
-from cqs.kernels.numba.flags import BITS, WORD_BYTES
-from cqs.schedule.block_sizes import PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import BITS, PANEL, TILE_KEYS, WORD_BYTES
 
 from .decorators import linked
 from .number import ITEM

@@ -13,7 +13,7 @@ from .panels import PANEL_TYPE
 from .reading import ROW, read, transpose_all, write
 from .vectors import LANES, all_less, any_less, load, spread, store
 
-__all__ = ["TINY", "are_valid", "write_rows"]
+__all__ = ["TINY", "are_finite", "are_valid", "write_rows"]
 
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
 _LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
@@ -101,6 +101,12 @@ def write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
 
 
 @register_jitable
+def are_finite(flags):
+    """Return whether results with these flags of `write_rows` are finite."""
+    return flags & _NOT_FINITE == 0
+
+
+@register_jitable
 def are_valid(flags):
     """Return whether results with these flags of `write_rows` are finite, and not all so small that digits are lost."""
-    return flags & _NOT_FINITE == 0 and flags != _SMALL
+    return are_finite(flags) and flags != _SMALL

@@ -12,8 +12,7 @@ from numba import boolean, int64, types, void
 from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
-from cqs.kernels.numba.flags import BITS, WORD_BYTES
-from cqs.schedule.block_sizes import PANEL
+from cqs.schedule.block_sizes import BITS, PANEL, WORD_BYTES
 
 from .decorators import linked, of_vectors
 from .number import as_real

@@ -7,11 +7,11 @@ the scores in a tile are. Only words are transposed for that, which is much fast
 import numpy as np
 import numpy.typing as npt
 
+from cqs.schedule.block_sizes import BITS, WORD_BYTES
 from cqs.types import Booleans
 
-__all__ = ["BITS", "NO_WORDS", "WORD_BYTES", "Words", "n_words", "words_of"]
+__all__ = ["NO_WORDS", "Words", "n_words", "words_of"]
 
-BITS, WORD_BYTES = 32, 4
 Words = npt.NDArray[np.uint32]
 NO_WORDS: Words = np.empty(0, np.uint32)
 

@@ -8,10 +8,11 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from cqs.kernels.numba.flags import BITS, WORD_BYTES, n_words, words_of
+from cqs.kernels.numba.flags import n_words, words_of
 from cqs.kernels.numba.tables import ALL_SEEN, FLAGGED, Tables
 from cqs.kernels.region import Region
 from cqs.masks import Mask
+from cqs.schedule.block_sizes import BITS, WORD_BYTES
 from cqs.types import Booleans, Integers
 
 __all__ = ["bytes_of_pairs", "table_of_pairs"]

@@ -10,7 +10,7 @@ import numpy as np
 from cqs.backend.threads import raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
-from cqs.kernels.numba.flags import BITS, NO_WORDS, WORD_BYTES, Words, n_words, words_of
+from cqs.kernels.numba.flags import NO_WORDS, Words, n_words, words_of
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_steps
@@ -19,7 +19,7 @@ from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
 from cqs.masks import Coverage
 from cqs.masks.mask import MOST_PAIRS
-from cqs.schedule.block_sizes import SPAN_BYTES, TILE_KEYS, pairs_at_once
+from cqs.schedule.block_sizes import BITS, SPAN_BYTES, TILE_KEYS, WORD_BYTES, pairs_at_once
 from cqs.types import Integers
 
 __all__ = ["MOST_KEYS", "BlockTables"]
@@ -202,15 +202,19 @@ class BlockTables:
     def _evaluated(self, rows: range, wholes: Iterable[_Piece]) -> Iterator[_Piece]:
         """Yield the parts of some pieces that any of the rows sees, and evaluate each pair of row and column once."""
         most_pairs = self._pairs_at_once(rows) if self.region.mask.has_edges else MOST_PAIRS
-        most_kept = max(self.most_bytes // (2 * WORD_BYTES * len(rows)), 1) * BITS  # keys in half a table
-        unit = _in_tiles(min(most_pairs // len(rows), most_kept))
-        # beside blocks, the rest of a mask need not be evaluated for most narrow rectangles
-        height = len(rows) if self.region.mask.query_step else min(len(rows), _EVALUATED_ROWS)
-        width = max(min(most_pairs // height, most_kept) // unit, 1) * unit
+        unit, width = self._widths(len(rows), most_pairs)
         for whole in wholes:
             for n in range(0, len(whole.columns), width):
                 piece = whole.part(n, n + width)
                 yield from _by_coverage(piece, self._words(rows, piece.columns, most_pairs), unit)
+
+    def _widths(self, n_rows: int, most_pairs: int) -> tuple[int, int]:
+        """Return the `unit` of `_by_coverage`, and a multiple of it: the keys for which flags are made at a time."""
+        most_kept = max(self.most_bytes // (2 * WORD_BYTES * n_rows), 1) * BITS  # keys in half a table
+        unit = _in_tiles(min(most_pairs // n_rows, most_kept))
+        # beside blocks, the rest of a mask need not be evaluated for most narrow rectangles
+        height = n_rows if self.region.mask.query_step else min(n_rows, _EVALUATED_ROWS)
+        return unit, max(min(most_pairs // height, most_kept) // unit, 1) * unit
 
     def _words(self, rows: range, columns: range, most_pairs: int) -> Words:
         """Return the flags of a rectangle, for which the mask is evaluated some rows at a time."""
@@ -282,18 +286,18 @@ class BlockTables:
         pieces: list[tuple[int, ...]] = []
         bounds: list[Integers] = []
         words: list[Words] = []
-        n_bounds = n_flags = 0
+        n_bounds = n_written = 0
         for rows, step in steps:
             blocks.append((rows.start, rows.stop, len(pieces), len(pieces) + len(step)))
             for piece in step:
-                place = n_bounds if piece.kind == BOUNDED else n_flags
+                place = n_bounds if piece.kind == BOUNDED else n_written
                 pieces.append((piece.chunk, piece.first, len(piece.columns), piece.kind, place, self._token(piece)))
                 if piece.bounds is not None:
                     bounds.append(piece.bounds.reshape(-1))
                     n_bounds += piece.bounds.size
                 if piece.words is not None:
                     words.append(piece.words.reshape(-1))
-                    n_flags += piece.words.size
+                    n_written += piece.words.size
         return Tables(
             np.array(blocks, np.int64),
             np.array(pieces, np.int64).reshape(-1, 6),
