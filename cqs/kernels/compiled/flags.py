@@ -27,10 +27,8 @@ def seen_by_flags(words, first, end, n_rows, lane, n_lanes):
         asked = bits_before(end - key, BITS) & ~bits_before(first - key, BITS)
         is_mixed |= every & asked != asked
         if some & asked != 0:
-            least, most = (
-                min(least, key + trailing_zeros(some & asked)),
-                key + _INTEGER_BITS - leading_zeros(some & asked),
-            )
+            least = min(least, key + trailing_zeros(some & asked))
+            most = key + _INTEGER_BITS - leading_zeros(some & asked)
     if is_mixed:
         return least, end, first, most  # no key is from `end` on and before `first`
     return first, first, end, end
