@@ -16,6 +16,7 @@ from problems import ON_NUMPY
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.engines.executors import explained_pickling
 from cqs.errors import OptionError
 from cqs.functions.global_values import difference_in_globals, globals_of
 from cqs.masks import Blocks, Causal, Documents, Predicate, Ranges, SlidingWindow
@@ -260,3 +261,8 @@ def test_global_tables_may_differ_only_by_rounding(library: str, shape: Any, mon
     assert "other numbers" in str(difference_in_globals(of_caller, [partial(print, near)]))
     monkeypatch.setitem(globals(), "LIMIT", table * 1j if shape else 1 << 20_000)  # which have no sample
     assert not globals_of([near])
+
+
+def test_an_error_of_loky_gets_a_remedy() -> None:
+    with pytest.raises(OptionError, match="must be able to pickle"), explained_pickling():
+        raise pickle.PicklingError("Could not pickle the task to send it to the workers.")
