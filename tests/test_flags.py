@@ -59,15 +59,16 @@ def test_both_passes_are_exact(T: int, S: int, share_of_keys: float, workers: in
     assert_exact_gradients(cqs.attention_backward(dout, *qkv, out, lse, **options), dout, *qkv, mask=seen & kept)
 
 
-def test_a_function_is_evaluated_once_for_all_heads_with_many_keys() -> None:
+@pytest.mark.parametrize("n_heads", [1, 4])  # one head has smaller tables, and needs several for a block
+def test_a_function_is_evaluated_once_for_all_heads_with_many_keys(n_heads: int) -> None:
     n_pairs = []
 
     def odd(b: int, h: int, i: Any, j: Any) -> Any:
         n_pairs.append(i.size * j.size)
         return (i ^ j) & 1 == 1
 
-    q, k = (np.ones((4, n, 4), np.float32) for n in (256, 40_000))
-    cqs.attention(q, k, k, mask=Predicate(odd), workers=1)
+    q, k = (np.ones((n_heads, n, 4), np.float32) for n in (256, 40_000))
+    cqs.attention(q, k, k, mask=Predicate(odd), workers=1, engine=cqs.engines.LocalEngine(1))
     assert sum(n_pairs) < 1.1 * 256 * 40_000
 
 

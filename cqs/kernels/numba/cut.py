@@ -175,6 +175,7 @@ class CallCut:
                 yield from rounds_of(self.heads, table, share)
             elif len(table) > PANEL and len(self.heads) >= _MANY_HEADS and self.tables.takes_all_keys:
                 # each head would make all tables again; those of fewer rows may be small enough to be shared
+                self.tables.forget(table)
                 panels = [table[n : n + PANEL] for n in range(0, len(table), PANEL)]
                 yield from self._of_blocks(panels, 1 / len(panels))
             else:

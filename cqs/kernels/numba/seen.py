@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -156,7 +156,8 @@ class BlockTables:
         n_bytes = 0
         for rows in blocks:
             raise_if_stopped()  # a table of a slow function may take long
-            step, is_all = next(self._steps(rows))
+            steps = self._steps(rows)
+            step, is_all = next(steps)
             step_bytes = sum(piece.n_bytes for piece in step)
             if together and (not is_all or n_bytes + step_bytes > self.most_bytes):
                 yield self._table(together)
@@ -164,16 +165,29 @@ class BlockTables:
             if is_all:
                 together.append((rows, step))
                 n_bytes += step_bytes
-            del step  # frees memory that would stay alive during the yield
-            if not is_all:
-                yield rows
+            else:
+                self._begun[rows] = chain(iter([(step, is_all)]), steps)
+            del step, steps  # frees memory that would stay alive during the yield
+            try:
+                yield from [] if is_all else [rows]
+            finally:
+                self.forget(rows)
         if together:
             yield self._table(together)
+
+    @lazy_property
+    def _begun(self) -> dict[range, Iterator[tuple[list[_Piece], bool]]]:
+        """The `_steps` of a block that `of` has just yielded, so that the first need not be evaluated again."""
+        return {}
+
+    def forget(self, rows: range) -> None:
+        """Free what `of` has found out about a block whose `steps` are not needed."""
+        self._begun.pop(rows, None)
 
     def steps(self, rows: range) -> Iterator[Tables]:
         """Yield the tables of one block, each with the next part of the keys that it sees."""
         begins = True
-        for step, ends in self._steps(rows):
+        for step, ends in self._begun.pop(rows, None) or self._steps(rows):
             yield self._table([(rows, step)], begins, ends)
             begins = False
 
