@@ -67,7 +67,7 @@ def true_or_false(name: str, value: object, remedy: str) -> bool:
     >>> true_or_false("is_causal", True, "")
     True
     """
-    if not isinstance(value, bool | np.bool_):
+    if not isinstance(value, (bool, np.bool_)):
         raise OptionError.of(name, "be True or False", repr(value), remedy)
     return bool(value)
 
@@ -110,7 +110,7 @@ def check_places(**arrays: object) -> None:
     for name, x in arrays.items():
         if x is None or isinstance(x, np.ndarray):
             continue
-        if isinstance(x, str | os.PathLike) and "\0" in os.fsdecode(x):
+        if isinstance(x, (str, os.PathLike)) and "\0" in os.fsdecode(x):
             raise OptionError.of(name, "be the path of a file", repr(x), "file names cannot contain a NUL character")
         try:
             getattr(x, "shape", None)

@@ -6,7 +6,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-__all__ = ["hidden_from_checkpoints", "is_traced_by_torch", "is_transformed_by_torch", "untraced"]
+__all__ = [
+    "hidden_from_checkpoints",
+    "is_in_graph",
+    "is_symbolic",
+    "is_traced_by_torch",
+    "is_transformed_by_torch",
+    "untraced",
+]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _torch: Any = None  # PyTorch, if a call has found it
@@ -51,6 +58,19 @@ def is_traced_by_torch() -> bool:
     get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
     get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
     return torch is not None and (torch.jit.is_tracing() or get_mode() is not None or _is_faked(torch))
+
+
+def is_in_graph(x: object) -> bool:
+    """Whether this is a tensor or a symbolic size while PyTorch compiles or traces, so that its numbers may change."""
+    torch = _torch or _find()
+    if _modes_of(torch) is None or not isinstance(x, (torch.Tensor, torch.SymInt)):
+        return False
+    return getattr(getattr(torch, "compiler", None), "is_compiling", bool)() or is_traced_by_torch()
+
+
+def is_symbolic(x: object) -> bool:
+    """Whether this is a size that `torch.export` or `make_fx` leaves open. For `torch.compile`, that is an int."""
+    return isinstance(x, getattr(_torch, "SymInt", ()))
 
 
 def _is_faked(torch: Any) -> bool:

@@ -257,7 +257,9 @@ def test_operators_are_what_they_say() -> None:
     from cqs.autograd import operators
 
     q, k, v = numbers(2, 10, 8), numbers(2, 12, 8), numbers(2, 12, 4)
-    torch.library.opcheck(operators.attention, (q, k, v, *[None] * 4, [3], [], '{"workers": {"whole": 0}}'))
+    torch.library.opcheck(
+        operators.attention, (q, k, v, *[None] * 4, [3], [], '{"workers": {"whole": 0}}', *[None] * 8)
+    )
 
 
 def test_an_operator_follows_autocast() -> None:

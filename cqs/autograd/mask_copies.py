@@ -10,6 +10,7 @@ from cqs.backend.arrays import viewed_by
 from cqs.broadcasting import unexpanded
 from cqs.masks import Dense, Mask
 from cqs.masks.algebra import operands_of
+from cqs.masks.deferred import Deferred
 from cqs.types import Booleans
 
 __all__ = ["unchanging"]
@@ -20,6 +21,7 @@ _copies: WeakValueDictionary[Hashable, Dense] = WeakValueDictionary()  # that gr
 
 def unchanging(mask: Mask) -> Mask:
     """Return a mask with copies of the arrays that could change."""
+    mask = mask.made() if isinstance(mask, Deferred) else mask
     if not any(x.flags.writeable for array in mask.arrays for x in viewed_by(array)):
         return mask
     if parts := operands_of(mask):  # one by one: the copy of a `Predicate` of a method would hold one of the model

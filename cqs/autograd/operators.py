@@ -1,10 +1,11 @@
 """Attention as operators of PyTorch, which `torch.compile` and `torch.export` put into their graphs as they are.
 
-The arguments of an operator are tensors, numbers and text. So other options are written as JSON without its numbers,
-which may change from call to call. Imported on first use, since it needs PyTorch.
+The arguments of an operator are tensors, numbers and text. So other options are written as JSON without its numbers
+and tensors, which may change from call to call. Imported on first use, since it needs PyTorch.
 """
 
 import json
+from math import inf
 from typing import Any, Never
 
 import numpy as np
@@ -18,15 +19,20 @@ from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
-from cqs.masks import Mask, is_json, mask_from_dict
+from cqs.graphs import is_symbolic, is_traced_by_torch, is_transformed_by_torch
+from cqs.masks import And, Mask, Not, Or, is_json, mask_from_dict
+from cqs.masks.algebra import operands_of
 from cqs.masks.conversion import as_mask, is_causal_bias
+from cqs.masks.deferred import Deferred
+from cqs.masks.reading import read_tensor
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array
 
 __all__ = ["attend"]
 
+_MOST_TENSORS = 8  # in a `Mask`; each is an argument, since `torch.vmap` cannot map an operator that takes a list
 _ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, Tensor? seed, SymInt[] whole, float[] real, str options"
+_ARGUMENTS += "".join(f", Tensor? in_mask_{n}" for n in range(_MOST_TENSORS))
 # A CUDA graph cannot hold what the host does during a call: it reads masks, and uploads parts of them
 _TAGS: dict[str, Any] = {"tags": (torch.Tag.cudagraph_unsafe,)} if hasattr(torch.Tag, "cudagraph_unsafe") else {}
 
@@ -95,20 +101,20 @@ def _(lse: Array, *arguments: Any) -> Array:
 
 
 def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array, Array]) -> None:
-    q, k, v, mask, sinks, bias, seed, whole, real, text = inputs
+    q, k, v, mask, sinks, bias, seed, whole, real, text, *in_mask = inputs
     ctx.options = whole, real, text
     # in the order of `Attention`, since a checkpoint may compute again by one what it first computed by the other
-    ctx.save_for_backward(*output, q, k, v, sinks, bias, mask, seed)
+    ctx.save_for_backward(*output, q, k, v, sinks, bias, mask, seed, *in_mask)
 
 
 def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
     asks_sinks, asks_bias = ctx.needs_input_grad[4:6]
-    out, lse, q, k, v, sinks, bias, mask, seed = ctx.saved_tensors
+    out, lse, q, k, v, sinks, bias, mask, seed, *in_mask = ctx.saved_tensors
     saved = q, k, v, out, lse, mask, sinks, bias, seed
-    gradients = attention_backward(dout, dlse, *saved, *ctx.options, asks_sinks, asks_bias)
+    gradients = attention_backward(dout, dlse, *saved, *ctx.options, *in_mask, asks_sinks, asks_bias)
     dq, dk, dv, *optional = gradients
     of_bias = optional.pop() if asks_bias else None
-    return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, None, None, None, None
+    return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, *[None] * (4 + len(in_mask))
 
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
@@ -154,17 +160,20 @@ def attend(
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
     }  # fmt: skip
-    if isinstance(mask, Mask) and is_json(mask):
+    is_known = _is_plain(options) and not unknown and isinstance(return_lse, bool)
+    if isinstance(mask, Mask) and _n_tensors(mask) <= _MOST_TENSORS:
         options["rule"], mask = mask.to_dict(), None
     if isinstance(bias, ALiBi):
         options["slopes"], options["offset"], bias = bias.slopes, bias.offset, None
     elif isinstance(bias, Relative):
         options["is_relative"], bias = True, bias.table
-    is_known = not unknown and isinstance(return_lse, bool) and (seed is None or (type(seed) is int and seed >= 0))
-    is_known &= isinstance(dropout_p, int | float) and not isinstance(dropout_p, bool) and 0 <= dropout_p < 1
-    are_tensors &= all(isinstance(x, torch.Tensor | None) and not is_causal_bias(x) for x in (mask, bias, sink_logits))
+    is_known &= seed is None or (type(seed) is int and seed >= 0)
+    is_known &= isinstance(dropout_p, (int, float)) and not isinstance(dropout_p, bool) and 0 <= dropout_p < 1
+    are_tensors &= all(
+        isinstance(x, (torch.Tensor, type(None))) and not is_causal_bias(x) for x in (mask, bias, sink_logits)
+    )
     are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
-    if not (is_known and engine is None and score_mod is None and are_tensors and _is_plain(options)):
+    if not (is_known and engine is None and score_mod is None and are_tensors):
         return None
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators
@@ -199,9 +208,10 @@ def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
     """Return the `_ARGUMENTS` of an operator. A seed that the caller gave may be too large for a tensor."""
     whole: list[int] = []
     real: list[float] = []
+    in_mask: list[Array] = []
     options, seed = (options | {"seed": x.seed}, None) if isinstance(x.seed, int) else (options, x.seed)
-    text = _as_text(_without_numbers(options, whole, real))
-    return x.mask, x.sink_logits, x.bias, seed, whole, real, text
+    text = _as_text(_without_numbers(options, whole, real, in_mask))
+    return x.mask, x.sink_logits, x.bias, seed, whole, real, text, *in_mask, *[None] * (_MOST_TENSORS - len(in_mask))
 
 
 def _as_float(x: Any) -> Any:
@@ -226,33 +236,49 @@ def _as_text(options: dict[str, Any]) -> str:
     return json.dumps(options)
 
 
+def _n_tensors(mask: Mask) -> float:
+    """Return the number of tensors in `Mask.to_dict`; infinity if that has anything else that is not plain."""
+    if isinstance(mask, Deferred):
+        others = [x for x in mask.arguments.values() if not (_is_plain(x) or is_symbolic(x))]
+        return len(others) if all(isinstance(x, torch.Tensor) and not is_distributed(x) for x in others) else inf
+    if type(mask) in (And, Or, Not):
+        return sum([_n_tensors(part) for part in operands_of(mask)])
+    return 0 if is_json(mask) else inf
+
+
 def _is_plain(value: Any) -> bool:
     if isinstance(value, dict):
         return all(map(_is_plain, value.values()))
-    return all(map(_is_plain, value)) if isinstance(value, tuple) else isinstance(value, int | float | str | None)
+    return all(map(_is_plain, value)) if isinstance(value, tuple) else isinstance(value, (int, float, str, type(None)))
 
 
-def _without_numbers(value: Any, whole: list[int], real: list[float]) -> Any:
-    """Move the numbers of nested dictionaries and tuples to two lists, and put their places there."""
+def _without_numbers(value: Any, whole: list[int], real: list[float], tensors: list[Array]) -> Any:
+    """Move the numbers and tensors of nested dictionaries and tuples to lists, and put their places there."""
     if isinstance(value, dict):
-        return {name: _without_numbers(part, whole, real) for name, part in value.items()}
+        return {name: _without_numbers(part, whole, real, tensors) for name, part in value.items()}
     if isinstance(value, tuple):
-        return [_without_numbers(part, whole, real) for part in value]
-    if isinstance(value, bool | str | None) or (isinstance(value, int) and not -_LARGE <= value < _LARGE):
+        return [_without_numbers(part, whole, real, tensors) for part in value]
+    if isinstance(value, torch.Tensor):
+        tensors.append(value)
+        return {"tensor": len(tensors) - 1}
+    if isinstance(value, (bool, str, type(None))) or (isinstance(value, int) and not -_LARGE <= value < _LARGE):
         return value
-    numbers: list[Any] = whole if isinstance(value, int) else real
-    # the compiler makes a constant of a float here, and without a guard its cache would use that for other values
-    numbers.append(value if isinstance(value, int) else guard_scalar(value))
-    return {"whole" if isinstance(value, int) else "real": len(numbers) - 1}
+    if isinstance(value, float):
+        real.append(guard_scalar(value))  # the compiler makes a constant of it, which its cache would use for others
+        return {"real": len(real) - 1}
+    whole.append(value)
+    return {"whole": len(whole) - 1}
 
 
 def _read(
     q: Array, k: Array, mask: Array | None, sink_logits: Array | None, bias: Any, seed: Array | None, whole: list[int],
-    real: list[float], text: str,
+    real: list[float], text: str, *in_mask: Array | None,
 ) -> tuple[Changing, dict[str, Any]]:  # fmt: skip
     """Return the arguments of a pass beside q, k and v, from what is `_written`."""
 
     def with_number(entry: dict[str, Any]) -> Any:
+        if "tensor" in entry:
+            return read_tensor(in_mask[entry["tensor"]])
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
         return entry if numbers is None else numbers[entry.popitem()[1]]
 

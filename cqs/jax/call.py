@@ -15,10 +15,10 @@ from cqs.backward import attention_backward, sink_logits_backward
 from cqs.broadcasting import unexpanded
 from cqs.checks import refuse_ref, true_or_false
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, refuse_unknown
-from cqs.jax.operands import Recipe, changeable, of_rank, with_arrays, without_arrays
+from cqs.jax.operands import Recipe, can_add_axes, changeable, of_rank, stand_in, with_arrays, without_arrays
 from cqs.masks import And, Causal, Mask, Predicate
-from cqs.masks.arbitrary import is_traced
 from cqs.masks.conversion import as_mask
+from cqs.masks.reading import is_traced
 from cqs.masks.samples import sample_of
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
@@ -60,9 +60,9 @@ def attention(
         for a callback, nor those inside traced `Ranges` and `Blocks`. Values are fixed when the function is traced.
     mask : Mask, or array of bool that broadcasts to `(*B, H, T, S)`
         Which keys each query sees. An array may be traced, and combined with other masks, as in
-        `SlidingWindow(512) & array`, or with `is_causal`. The arrays of `Ranges` and `Blocks` may be traced, too.
-        Other masks are fixed when the function is traced, but a `Predicate` is called when it runs. Its answers must
-        not change in between, as by the variable of a loop; some are compared, and a difference raises an error.
+        `SlidingWindow(512) & array`, or with `is_causal`. So may the arguments of masks, as in `KeyLengths(lengths)`
+        or `Documents.from_segments(ids)`. A `Predicate` is called when the function runs. Its answers must not change
+        after tracing, as by the variable of a loop; some are compared, and a difference raises an error.
     bias : array that broadcasts to `(*B, H, T, S)`, `ALiBi` or `Relative`
         Numbers added to the scores. An array, or the table of a `Relative`, is differentiable, and its gradient has its
         shape.
@@ -119,10 +119,11 @@ def attention(
         for name in ("bias", "table", "sink_logits")
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
-    joined = _joined(options, {name: _stand_in(x) for name, x in arrays.items()})
+    joined = _joined(options, {name: stand_in(x) for name, x in arrays.items()})
     with outside_of_tracing():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
-        fixed = problem, tuple(options.items()), _counts_entries(joined["mask"], problem), _samples(rule, problem)
+        is_mapped_in_turn = not can_add_axes(rule) or _counts_entries(joined["mask"], problem)
+        fixed = problem, tuple(options.items()), is_mapped_in_turn, _samples(rule, problem)
     _refuse_waiting(rule, (q, k, v))
     # copy NumPy arrays, so that later changes do not affect the traced function; `jax.numpy.array` may keep a view
     arrays = {name: x if is_of_jax(x) else jax.numpy.asarray(np.array(_needed(name, x))) for name, x in arrays.items()}
@@ -174,11 +175,6 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
 def _needed(name: str, x: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """Return a mask or bias with length 1 along the axes that it is broadcast over, and any other array as it is."""
     return x if name in ("table", "sink_logits") else unexpanded(x)
-
-
-def _stand_in(x: Array) -> npt.NDArray[Any]:
-    """Return a NumPy array with the shape and dtype of another array, without its values."""
-    return np.broadcast_to(np.zeros((), np.dtype(x.dtype)), x.shape)
 
 
 def _counts_entries(mask: Mask | None, problem: AttentionProblem) -> bool:

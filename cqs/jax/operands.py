@@ -1,66 +1,96 @@
 """Arrays of masks as operands of a callback. So they may be traced, and one program serves all their values."""
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from cqs.backend.arrays import is_of_jax
-from cqs.broadcasting import broadcasts, unexpanded
+from cqs.broadcasting import broadcasts
 from cqs.checks import refuse_ref
 from cqs.errors import ShapeError
 from cqs.masks import Blocks, Dense, Mask, Ranges
 from cqs.masks.algebra import operands_of
-from cqs.masks.arbitrary import is_traced, read_array
+from cqs.masks.deferred import Deferred
+from cqs.masks.reading import is_traced, read_array
 from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.types import Array
 
-__all__ = ["Recipe", "changeable", "of_rank", "with_arrays", "without_arrays"]
+__all__ = ["Recipe", "can_add_axes", "changeable", "of_rank", "stand_in", "with_arrays", "without_arrays"]
 
 _AXES = {"starts": "(*B, H, T) = ", "stops": "(*B, H, T) = ", "layout": "(*B, H, blocks of queries, blocks of keys) = "}
+_OF_HEADS = Dense, Blocks, Ranges  # whose arrays have the axes `(*B, H)`, to which `jax.vmap` may add one
 
 
 class Recipe(NamedTuple):
-    """The class of a mask and its arguments, with names in place of arrays."""
+    """What makes a mask, the masks that it combines, and its other arguments, with names in place of arrays."""
 
-    kind: type[Mask]
-    parts: tuple[Any, ...]
+    make: Callable[..., Mask]
+    parts: tuple[Any, ...] = ()
+    arguments: tuple[tuple[str, Any], ...] = ()
 
 
 def without_arrays(mask: Any, problem: AttentionProblem, arrays: dict[str, Array]) -> Any:
     """Move the arrays of a mask to `arrays`, and return its `Recipe` if there are any.
 
-    A `Dense` memory map stays. So do `Blocks` and `Ranges` of known numbers, which each callback would analyse again.
+    A `Dense` memory map stays. So do other masks of known numbers, which each callback would analyse again.
     """
-    heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
 
-    def moved(argument: str, x: Array, *lengths: int) -> str:
-        name = f"mask {len(arrays)}"
-        arrays[name] = of_rank(argument, x, (*heads, *lengths))
+    def moved(x: Any) -> Any:
+        if not (is_of_jax(x) or isinstance(x, np.ndarray)):
+            return x
+        arrays[name := f"mask {len(arrays)}"] = x
         return name
 
     if isinstance(mask, Dense) and getattr(mask.array, "offset", None) is None:  # the copy of a map has none
         (mask,) = mask.arrays
     if is_of_jax(mask) or isinstance(mask, np.ndarray):
-        return Recipe(Dense, (moved("mask", mask, T, S),))
-    if type(mask) is Blocks and is_traced(mask.layout):
-        return Recipe(Blocks, (moved("layout", mask.layout, *mask.n_blocks(T, S)), mask.size))
-    if type(mask) is Ranges and any(map(is_traced, mask.arrays)):
-        # JAX would wrap int64 around
-        starts, stops = (
-            x if is_of_jax(x) else unexpanded(x).clip(0, S).astype(np.min_scalar_type(S)) for x in mask.arrays
-        )
-        return Recipe(Ranges, (moved("starts", starts, T), moved("stops", stops, T)))
+        mask = Deferred(Dense, {"array": mask})
+    if isinstance(mask, Deferred):
+        return Recipe(mask.make, (), tuple((name, moved(x)) for name, x in _operands(mask, problem).items()))
     n_before = len(arrays)
     parts = [without_arrays(part, problem, arrays) for part in operands_of(mask)]
     return Recipe(type(mask), tuple(parts)) if len(arrays) > n_before else mask
+
+
+def _operands(mask: Deferred, problem: AttentionProblem) -> dict[str, Any]:
+    """Return the arguments of a mask as a callback can take them. JAX would wrap known int64 around."""
+    heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
+    if mask.kind is Dense:
+        return {name: of_rank("mask", x, (*heads, T, S)) for name, x in mask.arguments.items()}
+    traced = {name: x for name, x in mask.arguments.items() if is_traced(x)}
+    like = mask.make(**mask.arguments | {name: stand_in(x) for name, x in traced.items()})  # checks the others
+    if isinstance(like, Ranges):
+        known = (x.clip(0, S).astype(np.min_scalar_type(S)) for x in like.arrays)
+        bounds = dict(zip(("starts", "stops"), known, strict=True)) | traced
+        return {name: of_rank(name, bounds[name], (*heads, T)) for name in traced | bounds}
+    if isinstance(like, Blocks):
+        return {"layout": of_rank("layout", traced["layout"], (*heads, *like.n_blocks(T, S))), "size": like.size}
+    return {name: getattr(like, name) for name in mask.arguments if name not in traced} | traced
+
+
+def stand_in(x: Array) -> npt.NDArray[Any]:
+    """Return a NumPy array with the shape and dtype of another array, and with values that any mask takes."""
+    row = np.zeros(x.shape[-1:] if x.dtype.kind in "iu" else (), np.dtype(x.dtype))
+    row.reshape(-1)[: row.ndim] = 1  # as lengths of documents, T zeros would be taken for their numbers
+    return np.broadcast_to(row, x.shape)
 
 
 def with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
     """Return the mask from what `without_arrays` made of it."""
     if not isinstance(rule, Recipe):
         return rule
-    return rule.kind(*(arrays[x] if isinstance(x, str) else with_arrays(x, arrays) for x in rule.parts))
+    arguments = {name: arrays[x] if isinstance(x, str) else x for name, x in rule.arguments}
+    return rule.make(*(with_arrays(part, arrays) for part in rule.parts), **arguments)
+
+
+def can_add_axes(rule: Any) -> bool:
+    """Whether further leading axes of the arrays that were moved out of a mask would be taken for batch axes."""
+    return not isinstance(rule, Recipe) or (
+        all(map(can_add_axes, rule.parts)) if rule.parts else rule.make in _OF_HEADS
+    )
 
 
 def changeable(rule: Any) -> list[Mask]:

@@ -1,5 +1,6 @@
 """Masks, which define the keys that each query sees. They answer for rectangles, and combine with `&`, `|` and `~`."""
 
+from collections.abc import Callable
 from dataclasses import fields
 from typing import Any
 
@@ -42,11 +43,14 @@ _KINDS: dict[str, type[Mask]] = {
     cls.__name__: cls
     for cls in (NoMask, Causal, LowerRight, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Random, And, Or, Not)
 }
+# these are only written by a `Deferred` mask
+_OF_ARRAYS: tuple[Callable[..., Mask], ...] = Blocks, Dense, Ranges, Documents.from_segments
+_MAKERS = _KINDS | {make.__qualname__: make for make in _OF_ARRAYS}
 
 
 def is_json(mask: Mask) -> bool:
     """Return whether `Mask.to_dict` gives plain JSON values, which `mask_from_dict` reads. Arrays are not."""
-    if type(mask) not in _KINDS.values():
+    if _KINDS.get(type(mask).__name__) is not type(mask):
         return False
     parts = [getattr(mask, field.name) for field in fields(mask)]  # type: ignore[arg-type]  # each kind is a dataclass
     return all(is_json(part) for part in parts if isinstance(part, Mask))
@@ -56,6 +60,6 @@ def mask_from_dict(values: dict[str, Any]) -> Mask:
     """Return the mask from the values of `Mask.to_dict`."""
     fields = dict(values)
     kind = fields.pop("kind", None)
-    if kind not in _KINDS:
+    if kind not in _MAKERS:
         raise OptionError.of("mask", f"be one of {', '.join(_KINDS)}", repr(kind), "was it written by a newer cqs?")
-    return _KINDS[kind](**{name: mask_from_dict(v) if isinstance(v, dict) else v for name, v in fields.items()})
+    return _MAKERS[kind](**{name: mask_from_dict(v) if isinstance(v, dict) else v for name, v in fields.items()})

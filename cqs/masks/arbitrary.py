@@ -1,7 +1,6 @@
 """Arbitrary masks, given as arrays or functions. They may differ between batch entries and heads."""
 
 import math
-import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from importlib import import_module
@@ -9,31 +8,31 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from array_api_compat import is_array_api_obj, is_dask_array, is_jax_array, is_torch_array
+from array_api_compat import is_torch_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
-from cqs.checks import refuse_distributed, refuse_ref
-from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
+from cqs.errors import OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
+from cqs.masks.deferred import Deferrable
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
+from cqs.masks.reading import booleans_of, read_tensor
 from cqs.pickling import reduce_compactly
 from cqs.storage import Storage, storage_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["Dense", "Predicate", "booleans_of", "is_traced", "read_array", "read_tensor", "refuse_traced"]
+__all__ = ["Dense", "Predicate"]
 
-_MOST_LOADED = 1 << 20  # elements of a lazy matrix; no budget counts them
 _FEW_ROWS = 64  # of an array whose heads are compared; that is a pass over all of it if they are equal
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Dense(EvaluatedMask):
+class Dense(Deferrable, EvaluatedMask):
     """An arbitrary mask as a boolean array, True where the query sees the key, as in PyTorch.
 
     Parameters
@@ -52,6 +51,8 @@ class Dense(EvaluatedMask):
     array: npt.NDArray[np.bool_]
     _head_step: int = field(init=False, repr=False)
     _storage: Storage = field(init=False, repr=False)
+
+    _copies_arrays = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._renew()
@@ -102,7 +103,6 @@ class Dense(EvaluatedMask):
 
         An array that only hides padding becomes a rule, which takes much less time if there are many batch entries.
         """
-        refuse_traced(self.array)
         self._renew()
         full, shape = (*batch, n_heads, n_queries, n_keys), self.array.shape
         if not broadcasts(shape, full):
@@ -273,82 +273,3 @@ class _Rule(EvaluatedMask):
 def _copies(tokens: Iterable[Integers], device: Any) -> list[Any]:
     """Copy token numbers; to tensors on a device of PyTorch, unless that is None."""
     return [x.copy() if device is None else import_module("torch").asarray(x.copy(), device=device) for x in tokens]
-
-
-def is_traced(array: Any) -> bool:
-    """Return whether an array is a value that JAX traces, which has a shape and a dtype, but no numbers yet."""
-    return bool(is_jax_array(array)) and isinstance(array, sys.modules["jax"].core.Tracer)
-
-
-def refuse_traced(*arrays: Any) -> None:
-    """Raise a `BackendError` if a mask of traced arrays is to be used. Only `cqs.jax.attention` can wait for them."""
-    if any(map(is_traced, arrays)):
-        remedy = "call `cqs.jax.attention`, which JAX can trace and differentiate"
-        raise BackendError.of("mask", "hold numbers", "a value that JAX traces", remedy)
-
-
-def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
-    """View an array of bool as a NumPy array. Raise an error if it has another dtype, or fewer than two axes.
-
-    A value that JAX traces is returned as it is.
-
-    `form` describes the shape, and `remedy` says what to do with other numbers.
-    """
-    if isinstance(value, np.matrix):  # from `todense` of SciPy; its reductions keep two axes
-        value = np.asarray(value)
-    is_plain = isinstance(value, np.ndarray) and not isinstance(value, np.ma.MaskedArray)
-    array = value if is_plain or is_traced(value) else read_array(name, value)
-    if array.dtype != bool:
-        raise DTypeError.of(name, "be of type bool", str(array.dtype), remedy)
-    if array.ndim < 2:
-        remedy = f"for keys alone add an axis, `{name}[None, :]`"
-        raise ShapeError.of(name, f"have the form {form}", f"shape {array.shape}", remedy)
-    return array
-
-
-class _NoNumbersError(BackendError, NotImplementedError):
-    """`torch.compile` tries `rule & tensor` without numbers. After a `NotImplementedError`, it waits for them."""
-
-
-def read_array(name: str, array: Any) -> npt.NDArray[Any]:
-    """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
-    refuse_distributed(name, array)
-    refuse_ref(name, array)
-    if is_traced(array):
-        raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
-    is_lazy = _is_large_and_lazy(array)
-    if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None and not is_lazy:  # pandas, Polars, xarray
-        array = array.to_numpy()
-    if hasattr(array, "toarray"):
-        rule, remedy = "have a value for every pair", "give `x.toarray()`"
-        raise BackendError.of(name, rule, f"{type(array).__name__}, which is sparse", remedy)
-    if is_lazy or (hasattr(array, "shape") and not is_array_api_obj(array)):
-        rule = "be an array in memory, or a memory map"
-        remedy = "for data on disk, write a `.npy` file and give `np.load(path, mmap_mode='r')`"
-        got = f"a lazy {type(array).__name__} of more than {_MOST_LOADED} elements" if is_lazy else type(array).__name__
-        raise BackendError.of(name, rule, got, f"{remedy}, or load it by `np.asarray`")
-    if isinstance(array, np.ma.MaskedArray):
-        rule, remedy = "be an array without a mask of its own", "join that to it, as in `x.filled(False)`"
-        raise BackendError.of(name, rule, "MaskedArray", remedy)
-    if is_torch_array(array) and sys.modules["torch"]._is_functional_tensor(array):  # NumPy would get arbitrary numbers
-        rule, got = "be an array that NumPy can read", "a tensor inside `torch.func.functionalize`"
-        raise BackendError.of(name, rule, got, "make it outside")
-    try:
-        return np.asarray(array)
-    except (TypeError, ValueError, RuntimeError) as error:
-        got = f"{type(array).__name__}, {error}"
-        remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
-        kind = _NoNumbersError if hasattr(array, "fake_mode") else BackendError
-        raise kind.of(name, "be an array that NumPy can read", got, remedy) from None
-
-
-def _is_large_and_lazy(array: Any) -> bool:
-    """Whether Dask or xarray would have to load a large matrix."""
-    is_lazy = is_dask_array(array) or getattr(array, "_in_memory", True) is False
-    return bool(is_lazy and array.ndim > 1 and min(array.shape[-2:]) > 1 and array.size > _MOST_LOADED)
-
-
-def read_tensor(tensor: Any) -> npt.NDArray[Any]:
-    """View a tensor of a mask on the host, also inside `torch.func.grad`, where PyTorch would wrap it first."""
-    with sys.modules["torch"]._C._DisableFuncTorch():
-        return read_array("mask", tensor.cpu())

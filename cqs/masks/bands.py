@@ -6,6 +6,7 @@ import numpy as np
 
 from cqs.checks import as_index, whole_number
 from cqs.errors import OptionError
+from cqs.masks.deferred import Deferrable
 from cqs.masks.entries import Aligned, Entries, entries
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.runs import merged
@@ -196,7 +197,7 @@ class SlidingWindow(_Band):
 
 
 @dataclass(frozen=True, slots=True)
-class Sinks(Mask):
+class Sinks(Deferrable):
     """Every query sees only the first n keys: attention sinks, to be combined with a window by `|`.
 
     Parameters
@@ -245,7 +246,7 @@ class Sinks(Mask):
 
 
 @dataclass(frozen=True, slots=True)
-class PrefixLM(Mask):
+class PrefixLM(Deferrable):
     """Query i sees the first n keys, and the keys j <= i: a bidirectional prompt, followed by causal text.
 
     Parameters

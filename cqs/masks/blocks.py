@@ -13,9 +13,11 @@ from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_
 from cqs.checks import whole_number
 from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
-from cqs.masks.arbitrary import Dense, booleans_of, is_traced, refuse_traced
+from cqs.masks.arbitrary import Dense
 from cqs.masks.bands import NoMask
+from cqs.masks.deferred import Deferrable
 from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
+from cqs.masks.reading import booleans_of
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.masks.summed_layouts import counts_in_layouts
 from cqs.pickling import reduce_compactly
@@ -32,7 +34,7 @@ _COLUMNS_A_SEGMENT = 8  # of a layout, that are summed in the time that counting
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Blocks(Mask):
+class Blocks(Deferrable):
     """Block-sparse mask: an array says which blocks of keys the queries of each block see.
 
     BigBird, MoBA and similar methods give such a layout. For language models, combine it with `Causal()` by `&`.
@@ -41,7 +43,7 @@ class Blocks(Mask):
     ----------
     layout : array of bool
         Array that is True where the queries of a block see the keys of another. Its shape must broadcast to
-        `(*B, H, ceil(T / size), ceil(S / size))`. It is copied. For `cqs.jax.attention`, it may be traced.
+        `(*B, H, ceil(T / size), ceil(S / size))`. It is copied.
     size : int or pair of int
         Number of tokens of a block, or its numbers of queries and of keys. The last blocks may have fewer.
 
@@ -73,9 +75,6 @@ class Blocks(Mask):
         remedy = "compare numbers to make it, as in `top_blocks > 0`"
         layout = booleans_of("layout", self.layout, "(..., blocks of queries, blocks of keys)", remedy)
         object.__setattr__(self, "size", _pair(self.size))
-        if is_traced(layout):  # the mask is made again when it has numbers
-            object.__setattr__(self, "_is_ragged", True)
-            return
         layout = layout.copy()
         layout.flags.writeable = False
         object.__setattr__(self, "layout", layout)
@@ -133,7 +132,6 @@ class Blocks(Mask):
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last two axes to all blocks, without a copy. Raise a `ShapeError` if that is not possible."""
-        refuse_traced(self.layout)
         n_blocks = self.n_blocks(n_queries, n_keys)
         full, shape = (*batch, n_heads, *n_blocks), self.layout.shape
         if not broadcasts(shape, full):

@@ -10,10 +10,11 @@ import numpy as np
 
 from cqs.broadcasting import broadcasts, repeats_along
 from cqs.errors import OptionError, ShapeError
-from cqs.masks.arbitrary import Dense, Predicate, read_tensor
+from cqs.masks.arbitrary import Dense, Predicate
 from cqs.masks.bands import Causal
 from cqs.masks.blocks import Blocks
 from cqs.masks.mask import Mask
+from cqs.masks.reading import read_tensor
 from cqs.types import Booleans
 
 __all__ = ["LowerRight", "as_mask", "is_causal_bias"]

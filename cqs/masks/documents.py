@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from cqs.checks import true_or_false, whole_number
 from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
 from cqs.masks.bands import FARTHEST, n_before
+from cqs.masks.deferred import Deferrable, Deferred, must_wait
 from cqs.masks.entries import check_broadcast, check_together, entry, nested, parts_of, shape_of
 from cqs.masks.mask import Coverage, Mask, unselected_error
 from cqs.masks.spans import clipped
@@ -22,7 +23,7 @@ __all__ = ["Documents"]
 
 
 @dataclass(frozen=True, slots=True)
-class Documents(Mask):
+class Documents(Deferrable):
     """A query sees only the keys of its own document, and with `is_causal=True` only those up to its own position.
 
     Parameters
@@ -92,7 +93,6 @@ class Documents(Mask):
                 raise OptionError.of("key_lengths", rule, f"{len(keys)}{where}", remedy)
 
     @classmethod
-    @untraced
     def from_segments(cls, ids: Any, *, is_causal: bool = False) -> Self:
         """Create the mask from the document number of each token. The tokens of a document must be contiguous.
 
@@ -110,6 +110,13 @@ class Documents(Mask):
         >>> Documents.from_segments([[0, 0, 0, 1, 1], [0, 1, 2, 2, 2]]).lengths
         ((3, 2), (1, 1, 3))
         """
+        if must_wait(cls, ids):
+            return cast(Self, Deferred.of(cls, {"ids": ids, "is_causal": is_causal}, "from_segments"))
+        return cls._of_segments(ids, is_causal)
+
+    @classmethod
+    @untraced
+    def _of_segments(cls, ids: Any, is_causal: bool) -> Self:
         rule, remedy = "be whole numbers, one for each token", "give rows of segment numbers, all with T tokens"
         readable = _readable(ids) if hasattr(ids, "__array__") else ids
         try:

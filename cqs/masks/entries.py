@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
+from cqs.masks.deferred import Deferrable
 from cqs.masks.mask import Mask, unselected_error
 from cqs.types import Integers
 
@@ -56,9 +57,9 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
             values = values.tolist()
         except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
             rule = "be numbers that are known"
-            remedy = "give them as NumPy's, or a traced array of bool as the mask; in JAX, `Ranges` may be traced too"
+            remedy = "masks take one traced array, but no list of them; inside `torch.vmap`, give a tensor of bool"
             raise OptionError.of(name, rule, type(values).__name__, remedy) from None
-    if isinstance(values, Mapping | Set):
+    if isinstance(values, (Mapping, Set)):
         remedy = "give a list in the right order, as in `list(counts.values())`"
         raise OptionError.of(name, "be a sequence", f"a {type(values).__name__}", remedy)
     if not isinstance(values, Iterable) or isinstance(values, str) or getattr(values, "ndim", 1) == 0:
@@ -121,7 +122,7 @@ def check_together(name: str, values: Entries, lengths: Entries) -> None:
         raise ShapeError.of(name, rule, f"shape {shape}", remedy)
 
 
-class Aligned(Mask):
+class Aligned(Deferrable):
     """Base class of masks whose `offset`, from a query to its own key, may differ between batch entries."""
 
     offset: Entries

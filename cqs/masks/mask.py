@@ -8,19 +8,16 @@ from enum import Enum
 from functools import reduce
 from itertools import groupby, islice
 from operator import itemgetter, or_
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OptionError
+from cqs.masks.combinable import Combinable
 from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
 from cqs.masks.spans import cuts_of
 from cqs.types import Booleans, Integers
-
-if TYPE_CHECKING:
-    from cqs.masks.algebra import And, Or
-    from cqs.masks.complement import Not
 
 __all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "unselected_error"]
 
@@ -44,7 +41,7 @@ class Coverage(Enum):
         return cls.EMPTY if n_visible == 0 else cls.FULL if n_visible == n_pairs else cls.PARTIAL
 
 
-class Mask(ABC):
+class Mask(Combinable, ABC):
     """A rule that says which keys each query sees. Positions are token numbers, counted from 0.
 
     `visible` defines the mask, and `edges` says where along the keys it may change. Answers for rectangles follow from
@@ -58,8 +55,6 @@ class Mask(ABC):
     heads. `reach` may return too many keys. `count` is the exact number of True values in `visible`. If `hides_nothing`
     is True, `visible` is True everywhere.
     """
-
-    __array_ufunc__ = None  # so that `array & mask` calls `Mask.__rand__`
 
     @property
     def hides_nothing(self) -> bool:
@@ -322,35 +317,6 @@ class Mask(ABC):
             value = getattr(self, attribute.name)
             values[attribute.name] = value.to_dict() if isinstance(value, Mask) else _in_tuples(value)
         return values
-
-    def __and__(self, other: Any) -> "And":
-        from cqs.masks.algebra import And
-
-        return And(self, other)
-
-    def __rand__(self, other: Any) -> "And":
-        from cqs.masks.algebra import And
-
-        return And(other, self)
-
-    def __or__(self, other: Any) -> "Or":
-        from cqs.masks.algebra import Or
-
-        return Or(self, other)
-
-    def __ror__(self, other: Any) -> "Or":
-        from cqs.masks.algebra import Or
-
-        return Or(other, self)
-
-    def __invert__(self) -> "Not":
-        from cqs.masks.complement import Not
-
-        return Not(self)
-
-    def __bool__(self) -> NoReturn:
-        rule = "not be taken for true or false, as `and`, `or`, `not` and `if` do"
-        raise OptionError.of("mask", rule, str(self), "combine masks by &, | and ~")
 
 
 def unselected_error(mask: Mask) -> OptionError:

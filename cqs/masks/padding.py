@@ -10,6 +10,7 @@ from cqs.caching import lazy_property
 from cqs.checks import whole_number
 from cqs.errors import ShapeError
 from cqs.masks.bands import FARTHEST, Sinks
+from cqs.masks.deferred import Deferrable
 from cqs.masks.entries import Entries, check_broadcast, check_together, entries, entry, most, shape_of
 from cqs.masks.mask import MOST_PAIRS, Coverage, Mask, unselected_error
 from cqs.masks.spans import clipped
@@ -21,7 +22,7 @@ _UNLIMITED = 2**62
 
 
 @dataclass(frozen=True)
-class KeyLengths(Mask):
+class KeyLengths(Deferrable):
     """Padding mask: the queries of each batch entry see only its first keys, up to its length.
 
     Parameters

@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.checks import fraction, true_or_false, whole_number
+from cqs.masks.deferred import Deferrable
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.types import Booleans, Integers
@@ -58,7 +59,7 @@ class RandomPairs(Mask):
 
 
 @dataclass(frozen=True, slots=True)
-class Random(RandomPairs, PerHeadMask):
+class Random(Deferrable, RandomPairs, PerHeadMask):
     """Random mask: each query sees each key with the same probability, in each batch entry and head independently.
 
     Parameters

@@ -11,9 +11,10 @@ import numpy.typing as npt
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
-from cqs.masks.arbitrary import is_traced, read_array, refuse_traced
 from cqs.masks.bands import FARTHEST
+from cqs.masks.deferred import Deferrable
 from cqs.masks.mask import Mask
+from cqs.masks.reading import read_array
 from cqs.masks.runs import MOST_GAP, merged, union_of
 from cqs.masks.spans import clipped, pairs_of
 from cqs.pickling import reduce_compactly
@@ -27,7 +28,7 @@ _AT_ONCE = 1 << 13  # ranges that are looked at together, in less memory than an
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Ranges(Mask):
+class Ranges(Deferrable):
     """Query i sees the keys starts[i] <= j < stops[i], whatever its neighbours see.
 
     Parameters
@@ -35,7 +36,7 @@ class Ranges(Mask):
     starts, stops : int, or array of int
         First key that each query sees, and the one after the last. Both must broadcast to `(*B, H, T)`, and are copied.
         They may lie before the first key or after the last one. A query whose range is empty has output 0 and
-        log-sum-exp -inf. For `cqs.jax.attention`, they may be traced.
+        log-sum-exp -inf.
 
     Notes
     -----
@@ -64,9 +65,6 @@ class Ranges(Mask):
     @untraced
     def __post_init__(self) -> None:
         starts, stops = _positions("starts", self.starts), _positions("stops", self.stops)
-        if is_traced(starts) or is_traced(stops):  # the mask is made again when they have numbers
-            self._set(starts, stops, 1)
-            return
         try:
             bounds = np.stack(np.broadcast_arrays(starts, stops))  # a copy
         except ValueError:
@@ -117,7 +115,6 @@ class Ranges(Mask):
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Expand the last axis to T, without a copy. Raise a `ShapeError` if the shape does not broadcast."""
-        refuse_traced(*self._bounds)
         shape, full = self._bounds[0].shape, (*batch, n_heads, n_queries)
         if not broadcasts(shape, full):
             remedy = "axes of length 1 stand for all; for batch entries with one range for all heads add one of those"
@@ -177,15 +174,13 @@ class Ranges(Mask):
 
 
 def _positions(name: str, values: Any) -> Integers:
-    """Return whole numbers as an array of int64, limited to what is farther than any token; traced ones as is."""
+    """Return whole numbers as an array of int64, limited to what is farther than any token."""
     if isinstance(values, int):  # of any size
         values = max(min(values, FARTHEST), -FARTHEST)
-    numbers = values if is_traced(values) else np.atleast_1d(read_array(name, values))
+    numbers = np.atleast_1d(read_array(name, values))
     if numbers.dtype.kind not in "iu" and numbers.size:
         remedy = "as in `np.searchsorted(times, times - 3600)`, or `array.astype(int)`"
         raise OptionError.of(name, "be whole numbers, one for each query", f"{numbers.dtype}", remedy)
-    if is_traced(numbers):
-        return numbers
     if numbers.dtype == np.uint64:
         numbers = np.minimum(numbers, np.uint64(FARTHEST))
     positions: Integers = np.clip(numbers.astype(np.int64), -FARTHEST, FARTHEST)

@@ -58,15 +58,15 @@ class ALiBi:
 
     def __post_init__(self) -> None:
         slopes: Iterable[Any] = self.slopes
-        if any(map(may_have_derivative, slopes if isinstance(slopes, list | tuple) else [slopes])):
+        if any(map(may_have_derivative, slopes if isinstance(slopes, (list, tuple)) else [slopes])):
             remedy = "give `Relative(-slopes[:, None] * abs(distances))`, see `cqs.scores.Relative`"
             got = "a tensor that requires one, or is transformed"
             raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
-            if isinstance(slopes, str | Mapping | Set):
+            if isinstance(slopes, (str, Mapping, Set)):
                 raise TypeError
             # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
-            is_array = not isinstance(slopes, list | tuple) and is_of_jax(slopes)
+            is_array = not isinstance(slopes, (list, tuple)) and is_of_jax(slopes)
             numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
         except (TypeError, ValueError):
             remedy = "see ALiBi.standard; inside `jax.jit`, make them by NumPy"

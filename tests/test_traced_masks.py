@@ -1,0 +1,164 @@
+"""Masks of arrays that PyTorch or JAX traces: one program serves all their numbers."""
+
+import io
+from collections.abc import Iterator
+from operator import iand, ior
+from typing import Any
+
+import numpy as np
+import pytest
+
+import cqs
+from cqs.errors import ShapeError
+from cqs.masks import (
+    Blocks,
+    Causal,
+    Dense,
+    Documents,
+    KeyLengths,
+    Not,
+    PrefixLM,
+    Random,
+    Ranges,
+    Sinks,
+    SlidingWindow,
+)
+
+N = 16
+RNG = np.random.default_rng(0)
+X = RNG.standard_normal((3, 2, N, 4), np.float32)
+NUMBERS = RNG.integers(0, N, (2, 3, N), np.int32)  # two sets, each with a number for every token
+MASKS: dict[str, Any] = {
+    "lengths": lambda n: KeyLengths(n[:, 0]) & Causal(),
+    "lengths beside known ones": lambda n: KeyLengths([9, 16, 4], query_lengths=n[:, 1]),
+    "offsets": lambda n: Causal(n[:, 2] - 8),
+    "single numbers": lambda n: SlidingWindow(n[0, 0], offset=n[0, 1] - 8) | Sinks(n[1, 0] // 4) & PrefixLM(n[2, 0]),
+    "documents": lambda n: Documents(n[:, :4] // 4, is_causal=True, window=2),
+    "as many documents as tokens": lambda n: Documents(n[0] // 8),
+    "segments": lambda n: Documents.from_segments((n > 11).cumsum(-1), is_causal=True),
+    "seed": lambda n: Random(0.5, seed=n[0, 0]),
+    "ranges": lambda n: Not(Ranges(3, n[:, None])),
+    "blocks and an array": lambda n: Blocks(n[0].reshape(4, 4) > 5, (4, 5)) & (n[:1] > 2),
+    "arrays on both sides": lambda n: (n[:1] > 12) | (n[1:2] > 3) & SlidingWindow(3) | (n[2:] > 13),
+    "in place": lambda n: ior(iand(Causal(), n[:1] > 4), n[1:2] > 12),
+}
+each_mask = pytest.mark.parametrize("made", MASKS.values(), ids=MASKS)
+
+
+@pytest.fixture
+def torch() -> Iterator[Any]:
+    torch = pytest.importorskip("torch", "2.13")
+    yield torch
+    torch.compiler.reset()
+
+
+def expected(mask: Any) -> tuple[Any, Any]:
+    """Return the output for X as q, k and v, and the gradient of X if that of the output is X, too."""
+    out, lse = cqs.attention(X, X, X, mask=mask, return_lse=True)
+    return out, sum(cqs.attention_backward(X, X, X, X, out, lse, mask=mask))
+
+
+def assert_like_plain_calls(torch: Any, program: Any, made: Any) -> None:
+    for numbers in NUMBERS:
+        out = program(x := torch.tensor(X, requires_grad=True), torch.tensor(numbers))
+        np.testing.assert_allclose([out.detach(), *torch.autograd.grad(out, x, x)], expected(made(numbers)), atol=1e-5)
+
+
+def layer_of(torch: Any, made: Any) -> Any:
+    class Layer(torch.nn.Module):
+        def forward(self, x: Any, numbers: Any) -> Any:
+            return attention(x, x, x, mask=made(numbers))
+
+    attention = cqs.autograd.attention
+    return Layer()
+
+
+@each_mask
+def test_jax_needs_one_program_and_maps_over_the_numbers(made: Any) -> None:
+    jax = pytest.importorskip("jax")
+
+    def both(numbers: Any) -> Any:
+        out, pull_back = jax.vjp(lambda x: cqs.jax.attention(x, x, x, mask=made(numbers)), jax.numpy.asarray(X))
+        return out, *pull_back(X)
+
+    program, mapped = jax.jit(both).lower(NUMBERS[0]).compile(), jax.jit(jax.vmap(both))(NUMBERS)
+    for n, numbers in enumerate(NUMBERS):
+        np.testing.assert_allclose([program(numbers), [x[n] for x in mapped]], [expected(made(numbers))] * 2, atol=1e-5)
+
+
+@each_mask
+def test_pytorch_compiles_one_graph(torch: Any, made: Any) -> None:
+    program = torch.compile(layer_of(torch, made), fullgraph=True, backend="aot_eager")
+    with torch._dynamo.config.patch(error_on_recompile=True):
+        assert_like_plain_calls(torch, program, made)
+
+
+@each_mask
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_saved_model_takes_other_numbers(torch: Any, made: Any, strict: bool) -> None:
+    example, file = (torch.tensor(X), torch.tensor(NUMBERS[0])), io.BytesIO()
+    torch.export.save(torch.export.export(layer_of(torch, made), example, strict=strict), file)
+    assert_like_plain_calls(torch, torch.export.load(file).module(), made)
+
+
+@each_mask
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
+def test_the_numbers_are_no_constants_of_a_trace(torch: Any, made: Any) -> None:
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    layer, example = layer_of(torch, made), (torch.tensor(X), torch.tensor(NUMBERS[0]))
+    assert_like_plain_calls(torch, torch.jit.trace(layer, example), made)
+    assert_like_plain_calls(torch, make_fx(layer)(*example), made)
+
+
+@each_mask
+def test_a_mask_that_leaves_its_graph_works_like_any_other(torch: Any, made: Any) -> None:
+    compiled = torch.compile(made, backend="eager")
+    assert_like_plain_calls(torch, layer_of(torch, compiled), made)
+    masks = compiled(torch.tensor(NUMBERS[0])), made(NUMBERS[0])
+    assert len({(x.lead, x.is_shared, str(x.bind((3,), 2, N, N))) for x in masks}) == 1
+
+
+@pytest.mark.parametrize(
+    "known", [Blocks(np.eye(4, dtype=bool), 4), Ranges(0, np.arange(N)), Dense(np.tri(N, dtype=bool))], ids=type
+)
+def test_a_tensor_may_be_combined_with_a_mask_of_known_arrays(torch: Any, known: Any) -> None:
+    def made(n: Any) -> Any:
+        return (n[1:2] > 13) | known & (n[:1] > 2)
+
+    assert_like_plain_calls(torch, torch.compile(layer_of(torch, made), backend="aot_eager"), made)
+
+
+@pytest.mark.parametrize("n_tensors", [8, 9])
+def test_more_tensors_than_an_operator_takes_break_the_graph(torch: Any, n_tensors: int) -> None:
+    def made(n: Any) -> Any:
+        mask = Sinks(1)
+        for i in range(n_tensors):
+            mask = mask | SlidingWindow(0, offset=n[:, i])
+        return mask
+
+    program = torch.compile(layer_of(torch, made), backend="aot_eager", fullgraph=n_tensors == 8)
+    assert_like_plain_calls(torch, program, made)
+
+
+def test_a_mask_keeps_the_numbers_from_when_it_was_made(torch: Any) -> None:
+    def made(n: Any) -> Any:
+        position = n[:, 0] - 8
+        mask = Causal(position)
+        position += 1
+        return mask
+
+    assert_like_plain_calls(torch, torch.compile(layer_of(torch, made), backend="aot_eager", fullgraph=True), made)
+
+
+def test_an_exported_offset_follows_the_lengths(torch: Any) -> None:
+    layer, x = layer_of(torch, lambda past: Causal(past.shape[0] - N)), torch.tensor(X)
+    program = torch.export.export(layer, (x, torch.ones(9)), dynamic_shapes=(None, [torch.export.Dim("S")])).module()
+    np.testing.assert_allclose(program(x, torch.ones(20)), expected(Causal(4))[0], atol=1e-6)
+
+
+def test_wrong_numbers_are_refused_when_the_graph_runs(torch: Any) -> None:
+    program = torch.compile(layer_of(torch, Documents), backend="aot_eager", fullgraph=True)
+    program(torch.tensor(X), torch.tensor([9, 7]))
+    with pytest.raises(ShapeError, match="`lengths` must come to at most 16 queries"):
+        program(torch.tensor(X), torch.tensor([9, 8]))
