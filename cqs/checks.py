@@ -88,6 +88,8 @@ def check_inputs(*, has_numbers: bool = True, **inputs: object) -> None:
 
 def is_distributed(x: object) -> bool:
     """Whether an object is a `DTensor` of PyTorch."""
+    if x is None or type(x).__name__ in ("Tensor", "Parameter"):  # `torch.compile` 2.10 cannot look into their classes
+        return False
     return hasattr(type(x), "placements") and hasattr(type(x), "to_local")  # `torch.compile` finds neither on `x`
 
 
