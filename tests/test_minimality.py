@@ -119,13 +119,14 @@ def test_a_label_says_no_more_than_is_known(W: int) -> None:
     bound = size_lower_bound(W)
     assert minimality_of(W, bound).label == "proved by counting"
     label = minimality_of(W, bound + 1).label
-    if W in ONE_MORE or W > 131:
+    is_open = W > 131 and W not in (133, 183)  # which have Singer sets
+    if W in ONE_MORE or is_open:
         obstructed, searched, cited = W in (43, 111, 157), W <= 56, W <= 131
         reasons = ((obstructed, "proved by obstruction"), (searched, "proved by search"), (cited, "cited"))
         assert label == next((name for holds, name in reasons if holds), "unknown")
     else:
-        assert label == "unknown"
-    assert minimality_of(W, bound + 2).label == "unknown"
+        assert label == "not minimal"
+    assert minimality_of(W, bound + 2).label == ("unknown" if is_open else "not minimal")
 
 
 @pytest.mark.parametrize(("W", "size"), [(13, 5), (20, 7), (43, 9), (100, 13)])

@@ -290,7 +290,8 @@ def test_a_modulus_beyond_all_reason_is_refused(make) -> None:
     ids=str,
 )
 def test_elements_that_are_not_increasing_residues_are_refused_with_the_way_out(base) -> None:
-    with pytest.raises(QuorumError, match=r"distinct residues of Z_7 in increasing order.*DifferenceCover\.of"):
+    rule = r"distinct residues of Z_7 in increasing order.*DifferenceCover\.of"
+    with pytest.raises(QuorumError, match=rule if {*map(type, base)} == {int} else "whole numbers.*as in"):
         DifferenceCover(7, base)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Self
 
 from cqs.errors import CertificateError
-from cqs.quorum.construction import KINDS, Construction
+from cqs.quorum.construction import KINDS, Construction, elements_of
 from cqs.quorum.hall import hall_steps
 from cqs.quorum.proof import Step, check_all
 
@@ -55,12 +55,17 @@ class Certificate:
     base: tuple[int, ...]
     construction: Construction
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "base", elements_of(self.base, CertificateError))
+
     def steps(self) -> tuple[Step, ...]:
         """Return the steps of the proof."""
         return tuple(self._steps())
 
     def verify(self) -> None:
         """Check every step. Takes about a second for W = 10^5.
+
+        Time and memory grow with the numbers in the certificate, so limit both for one from a stranger.
 
         Raises
         ------

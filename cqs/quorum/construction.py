@@ -1,12 +1,15 @@
 """The interface of constructions: parameters, the elements that they give, and the steps that prove it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
+from cqs.checks import as_index
+from cqs.errors import CertificateError, CQSError
 from cqs.quorum.proof import Step
 
-__all__ = ["KINDS", "Construction", "Listed", "registered"]
+__all__ = ["KINDS", "Construction", "Listed", "elements_of", "registered"]
 
 KINDS: dict[str, type["Construction"]] = {}  # all construction classes by `kind`
 C = TypeVar("C", bound="type[Construction]")
@@ -16,6 +19,19 @@ def registered(cls: C) -> C:
     """Register a construction class in `KINDS`, which is needed to read it from JSON."""
     KINDS[cls.kind] = cls
     return cls
+
+
+def elements_of(base: Any, error: type[CQSError]) -> tuple[int, ...]:
+    """Return whole numbers of any library as a tuple of int, or raise `error`. Only those of a set are sorted.
+
+    >>> elements_of({0, 1, 5, 11}, CertificateError)
+    (0, 1, 5, 11)
+    """
+    with suppress(TypeError):
+        numbers: list[Any] = [as_index(a) for a in base]
+        if None not in numbers:
+            return tuple(sorted(numbers) if isinstance(base, Set) else numbers)
+    raise error.of("base", "be whole numbers", repr(base), "as in `(0, 1, 3)`")
 
 
 class Construction(Protocol):
@@ -54,6 +70,9 @@ class Listed:
 
     modulus: int
     base: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "base", elements_of(self.base, CertificateError))
 
     def elements(self) -> tuple[int, ...]:
         """Return the elements."""

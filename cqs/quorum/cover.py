@@ -12,7 +12,7 @@ from cqs.checks import as_index, whole_number
 from cqs.errors import QuorumError
 from cqs.quorum.bounds import size_lower_bound
 from cqs.quorum.certificate import Certificate
-from cqs.quorum.construction import Construction, Listed
+from cqs.quorum.construction import Construction, Listed, elements_of
 from cqs.quorum.minimality import Minimality, minimality_of
 
 __all__ = ["DifferenceCover", "checked_cover"]
@@ -64,15 +64,13 @@ class DifferenceCover:
     construction: Construction = field(default=UNSTATED, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        residues = self.base if isinstance(self.base, Iterable) else ()
-        base = tuple(int(a) if isinstance(a, np.integer) else a for a in residues)
+        base = elements_of(self.base, QuorumError)
         W = whole_number("modulus", self.modulus, 1, "W is the number of workers", QuorumError)
         object.__setattr__(self, "modulus", W)
         object.__setattr__(self, "base", base)
         if self.construction is UNSTATED:
             object.__setattr__(self, "construction", Listed(W, base))
-        are_residues = isinstance(self.base, Iterable) and all(type(a) is int and 0 <= a < W for a in base)
-        if not are_residues or list(base) != sorted(set(base)):
+        if not all(0 <= a < W for a in base) or list(base) != sorted(set(base)):
             rule = f"be distinct residues of Z_{W} in increasing order"
             raise QuorumError.of("base", rule, base, f"use `DifferenceCover.of({W}, ...)` to have them put so")
         elements = np.asarray(base, dtype=np.int64)

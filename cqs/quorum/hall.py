@@ -66,4 +66,4 @@ def _holds(W: int, base: tuple[int, ...], is_perfect: bool) -> bool:
     coefficients = hall_coefficients(W, base)
     if is_perfect:
         return coefficients == {d: len(base) if d == 0 else 1 for d in range(W)}
-    return len(coefficients) == W
+    return len(coefficients) == W and all(d in coefficients for d in range(W))

@@ -10,12 +10,13 @@ from cqs.checks import whole_number
 from cqs.errors import QuorumError
 from cqs.quorum.bounds import size_lower_bound
 from cqs.quorum.exhaustive import exhaustive_search
+from cqs.quorum.finite_field import prime_power
 from cqs.quorum.obstruction import Obstruction, obstruction
 from cqs.quorum.proof import Step, check_all
 
 __all__ = ["Label", "Minimality", "minimality_of"]
 
-Label = Literal["proved by counting", "proved by obstruction", "proved by search", "cited", "unknown"]
+Label = Literal["proved by counting", "proved by obstruction", "proved by search", "cited", "not minimal", "unknown"]
 
 # Ranges start <= W < stop, up to W = 131, in which the least size of a cover is one more than the counting bound. For
 # all other W <= 131 it equals the bound. Stated independently of the table of covers, so that the two can be compared.
@@ -38,7 +39,7 @@ class Minimality:
     Parameters
     ----------
     label : str
-        One of "proved by counting", "proved by obstruction", "proved by search", "cited" and "unknown".
+        One of "proved by counting", "proved by obstruction", "proved by search", "cited", "not minimal" and "unknown".
     modulus : int
         The modulus W, at least 1.
     size : int
@@ -89,7 +90,7 @@ class Minimality:
         return f"{self.label}: {self.reason}" + (f" [{self.reference}]" if self.reference else "")
 
     def steps(self) -> Iterator[Step]:
-        """Yield the steps of the proof, created lazily; there are none if the label is "cited" or "unknown"."""
+        """Yield the steps of the proof, created lazily; there are none unless the label begins with "proved"."""
         if not self.label.startswith("proved"):
             return
         W, m = self.modulus, self.size
@@ -107,7 +108,7 @@ class Minimality:
     def verify(self) -> None:
         """Check every step of the proof, which may repeat the exhaustive search. Takes less than a second.
 
-        If the label is "cited" or "unknown", there is nothing to check, and returning without an error proves nothing.
+        Unless the label begins with "proved", there is nothing to check, and returning without an error proves nothing.
 
         Raises
         ------
@@ -165,10 +166,8 @@ def minimality_of(W: int, size: int) -> Minimality:
     if size == bound:
         return Minimality("proved by counting", W, size, _too_few(W, size - 1))
     least = bound + any(start <= W < stop for start, stop in zip(_STARTS, _STOPS, strict=True))
-    if W <= _SETTLED and size > least:
-        return Minimality(
-            "unknown", W, size, f"it is not the least, as a cover of Z_{W} with {least} elements is known"
-        )
+    if size > least and (W <= _SETTLED or (_reach(bound) == W and prime_power(bound - 1))):  # the second by Singer
+        return Minimality("not minimal", W, size, f"a cover of Z_{W} with {least} elements is known")
     if size == bound + 1 and (obstructed := _obstructed(W)):
         n, reference = obstructed.order, obstructed.reference
         reason = f"{bound} elements would be a planar difference set of order {n}, and there is none"

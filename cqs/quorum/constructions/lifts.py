@@ -72,8 +72,8 @@ class Lift:
     def steps(self) -> Iterator[Step]:
         """Yield the steps on the cover, the lengths that the ruler measures, and the residues that the lift reaches."""
         v, W, L = self.cover.modulus, self.modulus, reach_of_ruler(self.ruler)
-        yield Step(f"D is a cover of Z_{v}: {self.cover}", check=lambda: covers(self.cover))
         yield from cover_steps(self.cover)
+        yield Step(f"D is a cover of Z_{v}: {self.cover}", check=lambda: covers(self.cover))
         yield Step(
             f"the ruler R = {self.ruler} measures every length from 1 to {L}",
             rf"\{{1, \dots, {L}\}} \subseteq R - R",

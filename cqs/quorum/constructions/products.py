@@ -53,8 +53,8 @@ class Product:
         """Yield the steps that both factors are covers, and that therefore the product is."""
         v, k = self.inner.modulus, self.outer.modulus
         for name, factor in (("A", self.inner), ("B", self.outer)):
-            yield Step(f"{name} is a cover of Z_{factor.modulus}: {factor}", check=partial(covers, factor))
             yield from cover_steps(factor)
+            yield Step(f"{name} is a cover of Z_{factor.modulus}: {factor}", check=partial(covers, factor))
         yield Step(
             f"so the a + {v} b cover Z_{v * k}: a - a' reaches x modulo {v}, and {v} (b - b') the rest",
             rf"x = (a - a') + {v}\,(b - b') \pmod{{{v} \cdot {k}}}",
