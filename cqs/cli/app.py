@@ -1,7 +1,6 @@
 """The entry point of the command line: the parsers of all commands, and error handling."""
 
 import argparse
-import contextlib
 import io
 import os
 import re
@@ -12,6 +11,7 @@ from typing import Never
 import cqs
 from cqs.cli import demo, doctor, job, plan, quorum, run, verify
 from cqs.cli.options import Arguments
+from cqs.cli.streams import discard, print_remark, write_or_discard
 from cqs.cli.wording import in_options, near
 from cqs.errors import CQSError, OptionError
 
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if sys.stdout is not None:  # None if it was closed before the start
             sys.stdout.flush()
     except BrokenPipeError:
-        _discard_stdout()
+        discard(sys.stdout)
         return 141
     except KeyboardInterrupt:
         return _fail("interrupted", 130)
@@ -68,6 +68,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         message = _one_line(error)
         return _fail(f"error: {in_options(message, name) if name else message}", 2)
     except (OSError, MemoryError) as error:
+        write_or_discard(sys.stdout, "")
         return _fail(f"error: {_one_line(error)}", 2)
     return code
 
@@ -92,6 +93,8 @@ def _parsed(parser: _Parser, parsers: dict[str, _Parser], argv: Sequence[str]) -
         command = parsers.get(args.name or "", parser)
         options = re.findall(r"--[a-z][\w-]*", command.format_help())
         meant = near(unknown[0].partition("=")[0], options)
+        if hasattr(args, "files") and not unknown[0].startswith("-"):
+            meant = f", nor a file that exists{meant or ';'}"
         raise OptionError(f"`{unknown[0]}` is not for `{command.prog}`{meant or ';'} see `{command.prog} --help`")
     return args
 
@@ -112,8 +115,7 @@ def _parser() -> tuple[_Parser, dict[str, _Parser]]:
 
 
 def _fail(message: str, code: int) -> int:
-    if sys.stderr is not None:  # else it is closed, and `print` would write to stdout
-        print(f"cqs: {message}", file=sys.stderr)
+    print_remark(message)
     return code
 
 
@@ -123,9 +125,3 @@ def _one_line(error: BaseException) -> str:
     if isinstance(error, MemoryError):
         return f"not enough memory: {error}".removesuffix(": ")
     return " ".join(str(error).split())
-
-
-def _discard_stdout() -> None:
-    """Redirect stdout to the null device, so that flushing it at exit does not fail again."""
-    with contextlib.suppress(OSError, ValueError):  # stdout may not be a file, as in tests
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

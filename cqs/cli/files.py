@@ -36,6 +36,7 @@ __all__ = [
 FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
 _BEYOND_THE_END = 8  # "not enough memory", the error of Windows for a map that is longer than its file
+_FIRST_NAME_BYTES = 300  # of a ZIP file, in which the name of its first member is
 # errors that NumPy and `zipfile` raise when they read a damaged file
 _UNREADABLE = (
     ValueError, EOFError, KeyError, TypeError, OverflowError, RuntimeError, lzma.LZMAError, zipfile.BadZipFile,
@@ -43,8 +44,8 @@ _UNREADABLE = (
 )  # fmt: skip
 
 
-def inputs_of(paths: Sequence[str]) -> tuple[FileInput, ...]:
-    """Return the queries, keys and values for `cqs.attention`, from three paths or one archive.
+def inputs_of(paths: Sequence[str]) -> tuple[tuple[FileInput, ...], list[str]]:
+    """Return the queries, keys and values for `cqs.attention`, from three paths or one archive; and its other names.
 
     A .npy file in Fortran order cannot be read by rows, so it is memory-mapped.
 
@@ -56,10 +57,11 @@ def inputs_of(paths: Sequence[str]) -> tuple[FileInput, ...]:
         If a file is missing or cannot be read.
     """
     if len(paths) == 3:
-        return tuple(map(input_of, paths))
+        return tuple(map(input_of, paths)), []
     if len(paths) != 1:
         raise OptionError.of("FILE", "be q.npy k.npy v.npy, or one inputs.npz", f"{len(paths)} files", "give 1 or 3")
-    return tuple(read_archive(paths[0], ("q", "k", "v"))[0].values())
+    arrays, names = read_archive(paths[0], ("q", "k", "v"))
+    return tuple(arrays.values()), [name for name in names if name not in arrays]
 
 
 def read_archive(
@@ -114,6 +116,8 @@ def input_of(path: str) -> FileInput:
 def read_array(option: str, path: str) -> npt.NDArray[Any]:
     """Return the .npy file that an option names, as a read-only memory map."""
     _refuse_missing(option, path)
+    if os.path.isdir(path):
+        raise OptionError.of(option, "be a .npy file", f"the directory {path}", "save the array by `np.save`")
     _refuse_archive(path)
     try:
         array: npt.NDArray[Any] = np.lib.format.open_memmap(path, "r")
@@ -167,7 +171,9 @@ def refuse_unfinished(path: str) -> None:
 
 
 def _refuse_pickles(path: str) -> None:
-    if path.endswith((".pt", ".pth")):
+    with open(path, "rb") as file:
+        start = file.read(_FIRST_NAME_BYTES)
+    if path.endswith((".pt", ".pth")) or (start.startswith(b"PK") and b"/data.pkl" in start):
         remedy = "`torch.load` it, and write one file by `safetensors.torch.save_file({'q': q, 'k': k, 'v': v}, path)`"
         raise OptionError.of(path, "be a file of NumPy, Zarr or safetensors", "a file of PyTorch", remedy)
 

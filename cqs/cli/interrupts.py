@@ -4,7 +4,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 
@@ -39,10 +39,9 @@ def ending_at_once(outputs: Sequence[Path] = (), job: str | None = None) -> Iter
         remark = f"; the incomplete output is kept as {' and '.join(unfinished)}: {_END}" if unfinished else ""
         if job is not None:
             remark = f"; results in {job} are safe: run the same command again to resume"
-        os.write(
-            _STDERR,
-            f"{_END_BAR if os.isatty(_STDERR) else ''}cqs: interrupted{remark}\n".encode(errors="surrogateescape"),
-        )
+        message = f"{_END_BAR if os.isatty(_STDERR) else ''}cqs: interrupted{remark}\n"
+        with suppress(OSError):  # Ctrl-C also ends the reader of a pipe
+            os.write(_STDERR, message.encode(errors="surrogateescape"))
         os._exit(128 + number)
 
     numbers = [n for n in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(n) is not signal.SIG_IGN]

@@ -15,6 +15,7 @@ __all__ = [
 ]  # fmt: skip
 
 _MOST = 1 << 60  # so that products with small numbers fit in int64
+_MOST_LISTED = 10**7  # tasks of a range, which is written out
 Arguments = argparse.Namespace
 Parsers = Any  # the return type of `add_subparsers` is not public
 
@@ -59,16 +60,25 @@ def numbers(text: str) -> list[int]:
         raise argparse.ArgumentTypeError(f"must be numbers such as 0,1, got {text!r}") from None
 
 
-def tasks(text: str) -> slice | list[int]:
-    """Parse task indices: comma-separated integers, or a Python slice.
+def _span(text: str) -> range:
+    """Parse one task, or the first and last of several, such as 7-9."""
+    first, _, last = text.strip().partition("-")
+    indices = range(int(first), int(last) + 1) if first and last else range(int(text), int(text) + 1)
+    if not 0 < indices.stop - indices.start <= _MOST_LISTED:
+        raise ValueError(text)
+    return indices
 
-    >>> tasks("4,7"), tasks("3::64")
-    ([4, 7], slice(3, None, 64))
+
+def tasks(text: str) -> slice | list[int]:
+    """Parse task indices: comma-separated integers and ranges, as `cqs job` prints them, or a Python slice.
+
+    >>> tasks("4, 7-9"), tasks("3::64")
+    ([4, 7, 8, 9], slice(3, None, 64))
     """
     parts = text.split(":")
     try:
         if len(parts) == 1:
-            return numbers(text)
+            return [index for part in text.split(",") for index in _span(part)]
         chosen = slice(*(int(part) if part else None for part in parts))
         range(1)[chosen]  # raises ValueError if the step is 0
     except (ValueError, TypeError, argparse.ArgumentTypeError):

@@ -100,7 +100,7 @@ def _inputs(args: Arguments) -> Sequence[Any]:
         raise OptionError(f"give files, or --tokens, --heads and --dim; missing: {', '.join(missing)}")
     refuse_missing(args.files)
     dtype = "float32" if args.dtype is None else args.dtype
-    return inputs_of(args.files) if args.files else [ShapeInput(x, dtype, _is_run(args)) for x in _shapes(args)]
+    return inputs_of(args.files)[0] if args.files else [ShapeInput(x, dtype, _is_run(args)) for x in _shapes(args)]
 
 
 def _options(args: Arguments) -> dict[str, Any]:

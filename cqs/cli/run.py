@@ -20,15 +20,18 @@ from cqs.cli.job import progress_of
 from cqs.cli.loading import load_kernel
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, tasks
 from cqs.cli.safetensors import is_safetensors
+from cqs.cli.streams import print_remark
 from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
 from cqs.jobs.directory import MANIFEST
+from cqs.oracle.hints import hints_of_axes
 from cqs.progress import run_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE, NpyOutput
 from cqs.sources.files import size_of
+from cqs.sources.opening import file_dtype
 from cqs.sources.overlap import is_in
 from cqs.trace import Counters, Recorder, TraceFile
 from cqs.units import format_bytes, format_count, format_seconds, plural
@@ -43,7 +46,8 @@ arrays, of which only what a task needs is read; or one .npz, which is loaded,
 or one .safetensors file, which is mapped into memory. Only its arrays q, k and
 v are read: give a mask or a bias by its option. The output, .npy or .zarr,
 appears under its name only when it is complete: until then, and after Ctrl-C,
-it is OUT.unfinished, which is of no use and may be deleted.
+it is OUT.unfinished, which is of no use and may be deleted. It has the dtype
+of the inputs, but float32 for bfloat16, which these files cannot hold.
 With --job the same command resumes where it was interrupted; with --tasks as
 well it computes only those, as one of several machines, and writes no output:
 that does the run without --tasks. `cqs job DIR` says how far a job has come.
@@ -65,7 +69,7 @@ def add_parser(parsers: Parsers) -> None:
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="where the log-sum-exp of each query is written")
     add_common(parser, "memory", "workers", "strategy", "kernel", "threads", "backend", "devices", "job")
     parser.add_argument(
-        "--tasks", type=tasks, metavar="TASKS", help="compute only these tasks, for --job: 0,5 or as a slice, 3::8"
+        "--tasks", type=tasks, metavar="TASKS", help="compute only these tasks, for --job: 0,5-9 or a slice, 3::8"
     )
     parser.add_argument(
         "--trace", type=path, metavar="TRACE.json", help="write a trace of the run for https://ui.perfetto.dev"
@@ -83,9 +87,11 @@ def command(args: Arguments) -> int:
     refuse_missing(args.files)
     targets = _targets(args)
     mapped = MappedFiles([args.mask, args.bias, *(x for x in args.files if len(args.files) == 3 or is_safetensors(x))])
-    inputs = inputs_of(args.files)
+    inputs, unread = inputs_of(args.files)
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
+    if not args.quiet:
+        _warn(plan, unread)
     counts, outputs = Recorder(most=0), [targets[name] for name in ("out", "lse") if name in targets]
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
@@ -124,6 +130,14 @@ def _check_what_is_written(args: Arguments) -> None:
         if file is not None:
             remedy = "give it to the run without --tasks, which puts results together"
             raise OptionError.of(option, "be left out with --tasks", file, remedy)
+
+
+def _warn(plan: Plan, unread: list[str]) -> None:
+    """Say what is valid, but probably not meant, before a run that may take hours."""
+    ignored = [name for name in unread if "mask" in name or "bias" in name]
+    remarks = [f"`{name}` of the archive is not used: give a .npy file as --mask or --bias" for name in ignored]
+    for remark in (*hints_of_axes(plan.problem), *remarks):
+        print_remark(f"warning: {remark}")
 
 
 def _of_tasks(options: dict[str, Any]) -> dict[str, Any]:
@@ -211,7 +225,7 @@ def _print(args: Arguments, plan: Plan, targets: dict[str, Path], seconds: float
     flops = p.flops(p.n_pairs) * counters.n_tasks // max(len(plan), 1)  # excludes tasks whose results were kept before
     progress = None if args.job is None else progress_of(args.job)
     if args.json:
-        output: dict[str, Any] = {"out": args.out, "lse": args.lse, "shape": p.out_shape, "dtype": p.dtype}
+        output: dict[str, Any] = {"out": args.out, "lse": args.lse, "shape": p.out_shape, "dtype": file_dtype(p)}
         speed = {"seconds": seconds, "flop": flops, "flop_per_second": flops / seconds}
         of_job = {} if progress is None else {"job": asdict(progress)}
         print_json({**output, **speed, **of_job, "counters": asdict(counters), "plan": plan_json(plan, summary)})

@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import sys
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -11,13 +10,18 @@ from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
 
+import numpy as np
+
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
 from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
 from cqs.cli.job import opened_job
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, whole
+from cqs.cli.streams import print_remark
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.errors import OptionError
+from cqs.kernels import KERNELS
+from cqs.oracle.hints import hints_of_axes
 from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
@@ -86,12 +90,14 @@ def command(args: Arguments) -> int:
         of_out, gradients = _verified(arrays, **choice, n_rows=args.rows, seed=args.seed, plan=plan, report=report)
     seconds, n_rows = perf_counter() - started, prod(plan.problem.lse_shape)
     passed, in_words = all((of_out, *gradients.values())), verdict(of_out, **gradients)
+    for hint in hints_of_axes(plan.problem) if passed else ():  # a run with the same mistake passes
+        print_remark(f"warning: {hint}")
     if args.json:
         of_gradients = {name: verification_json(found) for name, found in gradients.items()}
         totals = {"passed": passed, "n_rows_in_all": n_rows, "not_checked": unused, "seconds": seconds}
         print_json(verification_json(of_out) | of_gradients | totals)
         if not passed:
-            print(f"cqs: {output}: {in_words}", file=sys.stderr)
+            print_remark(f"{output}: {in_words}")
     else:
         rows = [("checked", f"{of_out.n_rows:,} of {n_rows:,} rows, in float64, {format_seconds(seconds)}")]
         rows += [("not checked", f"{shortened(', '.join(unused))}; `--help` has the names that are")] if unused else []
@@ -112,7 +118,7 @@ def _verified(arrays: dict[str, Any], **options: Any) -> tuple[Verification, dic
 
 
 def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
-    """Return q, k, v, out, and perhaps lse and the arrays of a backward pass, by these names; and a dump's others."""
+    """Return q, k, v, out, and perhaps lse and the arrays of a backward pass, by these names; and unread names."""
     *paths, output = args.files
     if len(paths) not in (0, 1, 3):
         rule = "be q.npy k.npy v.npy out.npy, or inputs.npz out.npy, or one archive with all four"
@@ -121,9 +127,9 @@ def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
     refuse_missing(paths, output)
     names = "q", "k", "v", "out"
     arrays: dict[str, Any]
-    dumped: list[str] = []
     if paths:
-        arrays = dict(zip(names, (*inputs_of(paths), input_of(output)), strict=True))
+        inputs, dumped = inputs_of(paths)
+        arrays = dict(zip(names, (*inputs, input_of(output)), strict=True))
     else:
         arrays, dumped = read_archive(output, names, optional=["lse", "dout", *_GRADIENTS])
     if any(is_same_file(Path(output), Path(path)) for path in paths):
@@ -138,7 +144,7 @@ def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
         rule, got = "hold dq, dk, dv, dout and lse if it holds a gradient", f"no {', '.join(missing)}"
         raise OptionError.of(output, rule, got, "add what is missing, or leave the gradients out")
     arrays = {name: _heads_first(name, x) if args.tokens_first and name != "lse" else x for name, x in arrays.items()}
-    return arrays, [name for name in dumped if name not in arrays]
+    return arrays, [name for name in dumped if paths or name not in arrays]
 
 
 def _heads_first(name: str, x: FileInput) -> FileInput:
@@ -167,6 +173,8 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
     of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel", "job")}
+    if args.kernel in KERNELS and not KERNELS[args.kernel].takes(np):  # there may be no GPU here to plan for
+        of_run["kernel"] = "auto"
     plan_of = partial(cqs.plan, q, k, v, **choice, **of_run, engine=engine_of(args))
     # the output itself cannot be `out`, which would have to be writable
     if not os.path.isdir(output):

@@ -8,18 +8,23 @@ from cqs.oracle.judging import Judgement
 from cqs.problem import AttentionProblem
 from cqs.types import Floats
 
-__all__ = ["hints_of_lse", "hints_of_out"]
+__all__ = ["hints_of_axes", "hints_of_lse", "hints_of_out"]
 
 _MANY_HEADS = 128  # more than models have
 _ENOUGH = 16  # distinct numbers, which do not all fit in 16 bits by chance
 
 
+def hints_of_axes(problem: AttentionProblem) -> list[str]:
+    """Return a hint if the axis of heads seems to be that of tokens."""
+    if problem.n_heads <= max(problem.n_queries, _MANY_HEADS):
+        return []
+    sizes = f"{problem.n_heads} heads of {problem.n_queries} queries"
+    return [f"there are {sizes}: axes must be (..., heads, tokens, width), and perhaps two are swapped"]
+
+
 def hints_of_out(problem: AttentionProblem, some_rows: Floats) -> list[str]:
     """Return what may explain why an output is wrong, given some of its rows."""
-    hints = []
-    if problem.n_heads > max(problem.n_queries, _MANY_HEADS):
-        sizes = f"{problem.n_heads} heads of {problem.n_queries} queries"
-        hints.append(f"there are {sizes}: axes must be (..., heads, tokens, width), and perhaps two are swapped")
+    hints = hints_of_axes(problem)
     narrower = _narrower_dtype(some_rows)
     if narrower is not None:
         hints.append(f"the output seems to be rounded to {narrower}: if so, give it and the inputs in that dtype")

@@ -29,7 +29,17 @@ from cqs.sources.zarr_stores import is_zarr, is_zarr_path
 from cqs.sources.zarrs import ZarrInput
 from cqs.types import Array
 
-__all__ = ["NOWHERE", "Target", "in_memory", "like_of", "open_input", "open_inputs", "open_output", "opened_input"]
+__all__ = [
+    "NOWHERE",
+    "Target",
+    "file_dtype",
+    "in_memory",
+    "like_of",
+    "open_input",
+    "open_inputs",
+    "open_output",
+    "opened_input",
+]
 
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
 
@@ -38,7 +48,10 @@ _OTHER_FORMATS = {  # and how to open them
     ".npz": "load it with `np.load(path)` and give its arrays, or save them as .npy files",
     ".safetensors": "give its tensors, as in `safetensors.safe_open(path, 'pt').get_tensor(name)`",
     **dict.fromkeys((".pt", ".pth"), "give its tensors, which `torch.load(path, mmap=True)` maps into memory"),
-    **dict.fromkeys((".h5", ".hdf5", ".he5", ".nc"), "open it with `h5py.File(path)` and give its datasets"),
+    **dict.fromkeys(
+        (".h5", ".hdf5", ".he5", ".nc"),
+        "open it with `h5py.File(path)` and give its datasets, or save them as .npy files",
+    ),
 }
 
 
@@ -161,7 +174,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
     """
     like = like_of(source.q)
     if out is NOWHERE:
-        return Target("written", _file_dtype(problem), _refuse_to_open)
+        return Target("written", file_dtype(problem), _refuse_to_open)
     if out is None:
         return Target("new", problem.dtype, lambda: ArrayOutput(allocate_out(problem, like), is_new=True))
     if isinstance(out, (str, os.PathLike)):
@@ -209,7 +222,7 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
         raise OptionError.of("out", rule, os.fspath(path), "write to another directory")
     for written in (target, unfinished_of(target)):
         refuse_shared(written, _by_name(source))
-    dtype, shape = np.dtype(_file_dtype(problem)), problem.out_shape
+    dtype, shape = np.dtype(file_dtype(problem)), problem.out_shape
     create = partial(kind.create, target, shape, dtype)
     if kind is NpyOutput:
         return Target("written", dtype.name, create)
@@ -228,7 +241,7 @@ def in_memory(inputs: Mapping[str, Input]) -> dict[str, Array]:
     return arrays | {name: first for name, first in views.items() if first is not None}
 
 
-def _file_dtype(problem: AttentionProblem) -> str:
+def file_dtype(problem: AttentionProblem) -> str:
     """Return the dtype of an output file: that of the inputs or, because files cannot hold bfloat16, float32."""
     return problem.accumulator_dtype if problem.dtype == "bfloat16" else problem.dtype
 
