@@ -20,12 +20,14 @@ from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
 from cqs.masks.ranges import Ranges
 from cqs.masks.runs import MOST_GAP, in_both, merged
-from cqs.masks.spans import covered
+from cqs.masks.spans import FEW_SPANS, covered
+from cqs.masks.straight import STRAIGHT, count_by_trapezoids
 from cqs.types import Booleans, Integers
 
 __all__ = ["And", "Or", "are_heads_alike", "cases_of", "intersection", "operands_of", "outline_of"]
 
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
+_MANY_ROWS = 1024  # from which a closed form is faster than counting row by row
 _LONGEST_CHAIN = 32  # of masks that keep their brackets
 
 
@@ -149,9 +151,14 @@ class _Pair(Mask):
                 open_parts.append(mask)
         if not open_parts:
             return n_heads * area * (decisive is Coverage.EMPTY)
+        if len(open_parts) > 1 and self._has_closed_form(rows, cols):
+            return count_by_trapezoids(self, rows, cols)
         rest = self._of_all(open_parts) if len(open_parts) > 1 else open_parts[0]
         n = count_by_cases(rest, cases_of(rest), rows, cols) if len(open_parts) > 1 else rest.count(rows, cols)
         return n * (n_heads // max(math.prod(rest.lead), 1))
+
+    def _has_closed_form(self, rows: range, cols: range) -> bool:
+        return len(rows) > _MANY_ROWS and len(cols) > 0 and self.most_spans <= FEW_SPANS and _is_straight(self)
 
     def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
         """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
@@ -174,6 +181,8 @@ class _Pair(Mask):
         corners = self.visible(np.array([[rows[0]], [rows[-1]]]), np.array([cols[0], cols[len(cols) // 2], cols[-1]]))
         if (corners == (decisive is Coverage.EMPTY)).any():  # the parts have shown a pair of the other kind
             return Coverage.PARTIAL
+        if self._has_closed_form(rows, cols):
+            return Coverage.of(count_by_trapezoids(self, rows, cols), len(rows) * len(cols))
         n_seen = n_asked = 0
         for starts, stops, is_seen in self.segments(rows, cols):
             n_seen, n_asked = n_seen + int((stops - starts)[is_seen].sum()), n_asked + len(starts) * len(cols)
@@ -310,6 +319,11 @@ class Or(_Pair):
 
 def _is_simple(mask: Mask) -> bool:
     return not isinstance(mask.mask if isinstance(mask, Not) else mask, _Pair)
+
+
+def _is_straight(mask: Mask) -> bool:
+    parts = operands_of(mask)
+    return all(map(_is_straight, parts)) if parts else type(mask) in STRAIGHT and mask.is_shared
 
 
 def operands_of(mask: object) -> tuple[Mask, ...]:
