@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import pytest
 
 import cqs
 from cqs.errors import OptionError, SourceError
+from cqs.sources.slices import SliceInput
 
 X = np.random.default_rng(0).standard_normal((2, 50, 8)).astype(np.float32)
 
@@ -23,6 +25,27 @@ class Sliced:
 
     def __getitem__(self, index: Any) -> Any:
         return self._change(self._array[index])
+
+
+@pytest.mark.parametrize(
+    ("attributes", "chunk"),
+    [
+        ({"chunking": lambda _: [2, 10, 8]}, (2, 10, 8)),
+        ({"chunking": lambda _: "contiguous"}, None),
+        ({"chunkshape": tuple(np.int64([2, 10, 8]))}, (2, 10, 8)),
+    ],
+)
+def test_chunks_are_found_as_netcdf4_and_pytables_name_them(attributes: dict[str, Any], chunk: Any) -> None:
+    assert SliceInput.of(type("Stored", (Sliced,), attributes)(X), "k").chunk == chunk
+
+
+def test_xarray_has_the_chunks_of_its_file_until_it_is_loaded(tmp_path: Path) -> None:
+    xr = pytest.importorskip("xarray")
+    stored = xr.Dataset({"k": (("token", "head", "width"), X.swapaxes(0, 1))})
+    stored.to_zarr(tmp_path / "k.zarr", encoding={"k": {"chunks": (10, 2, 8)}}, consolidated=False)
+    k = xr.open_zarr(tmp_path / "k.zarr", chunks=None, consolidated=False).k.transpose("head", ...)
+    assert SliceInput.of(k, "k").chunk == (2, 10, 8)
+    assert SliceInput.of(k.load(), "k").chunk is None
 
 
 def test_slices_are_read() -> None:

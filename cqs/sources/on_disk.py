@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["OnDisk", "native"]
+__all__ = ["OnDisk", "chunk_shape", "native"]
 
 _NOT_THREAD_SAFE = ("netCDF4.", "tables.")  # not even for different files: they crash, or return wrong numbers
 _one_at_a_time = RLock()
@@ -16,6 +16,31 @@ def native(dtype: Any) -> np.dtype[Any]:
     """Return a dtype in the machine's byte order, to which numbers on disk are converted as they are read."""
     stored: np.dtype[Any] = np.dtype(dtype)
     return stored.newbyteorder("=") if stored.kind in "fiuc" else stored  # others are refused by name
+
+
+def chunk_shape(array: Any) -> tuple[int, ...] | None:
+    """Return the shape of the parts that an array is stored in. None if any slice can be read."""
+    with _turn_of(array):
+        chunks = _chunks(array)
+        if not isinstance(chunks, tuple) or len(chunks) != len(array.shape):
+            return None
+    return tuple(max(*n, 1) if isinstance(n, tuple) else int(n) for n in chunks)  # Dask lists all sizes
+
+
+def _chunks(array: Any) -> object:
+    """Return what the library of an array says about its chunks."""
+    if hasattr(type(array), "chunking"):  # netCDF4, whose other answers are "contiguous" and None
+        return tuple(sizes) if isinstance(sizes := array.chunking(), list) else None
+    if (chunks := getattr(array, "chunks", None)) is not None:
+        return chunks
+    is_lazy = getattr(array, "_in_memory", True) is False
+    if is_lazy and (of_file := getattr(array, "encoding", {}).get("preferred_chunks")):
+        return tuple(of_file.get(axis, 1) for axis in array.dims)  # xarray without Dask
+    return getattr(array, "chunkshape", None)  # PyTables
+
+
+def _turn_of(array: Any) -> AbstractContextManager[object]:
+    return _one_at_a_time if type(array).__module__.startswith(_NOT_THREAD_SAFE) else nullcontext()
 
 
 class OnDisk:
@@ -28,7 +53,7 @@ class OnDisk:
     @property
     def turn(self) -> AbstractContextManager[object]:
         """What to enter while the array is used: a lock, if its library must not be called by two threads at once."""
-        return _one_at_a_time if type(self.array).__module__.startswith(_NOT_THREAD_SAFE) else nullcontext()
+        return _turn_of(self.array)
 
     @property
     def shape(self) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ from cqs.sources.files import Stamp, changed_error
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
 from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
-from cqs.sources.on_disk import OnDisk, native
+from cqs.sources.on_disk import OnDisk, chunk_shape, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
 from cqs.sources.zarr_stores import is_zarr
 from cqs.types import HeadIndex
@@ -36,11 +36,7 @@ def is_sliceable(x: object) -> bool:
 
 
 def _chunk_of(array: Any) -> tuple[int, ...] | None:
-    """Return the shape of the parts that an array is stored in. None if any slice can be read."""
-    chunks = getattr(dataset_of(array), "chunks", None)
-    if not isinstance(chunks, tuple) or len(chunks) != len(array.shape):
-        return None
-    return tuple(max(*n, 1) if isinstance(n, tuple) else n for n in chunks)  # Dask and xarray list all sizes
+    return chunk_shape(dataset_of(array))
 
 
 def _chunk_bytes(array: Any) -> int:
@@ -117,8 +113,7 @@ class SliceInput(OnDisk):
     @property
     def chunk(self) -> tuple[int, ...] | None:
         """Shape of the smallest part that can be read, or None."""
-        with self.turn:
-            return _chunk_of(self.array)
+        return _chunk_of(self.array)
 
     @property
     def read_bytes(self) -> int:
@@ -270,8 +265,7 @@ class SliceOutput(OnDisk):
     @property
     def chunk(self) -> tuple[int, ...] | None:
         """Shape of the smallest part that can be written, or None."""
-        with self.turn:
-            return _chunk_of(self.array)
+        return _chunk_of(self.array)
 
     @property
     def write_bytes(self) -> int:
