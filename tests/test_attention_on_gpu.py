@@ -18,6 +18,7 @@ import pytest
 from problems import DTYPES
 
 import cqs
+from cqs.backend.arrays import on_host
 from cqs.errors import OptionError
 from cqs.kernels import cudnn_missing
 from cqs.masks import Causal, Documents, Mask, Predicate, SlidingWindow
@@ -167,6 +168,13 @@ def test_a_score_mod_reads_what_the_caller_has_queued(cupy: ModuleType, has_own_
         table = cupy.asarray(numbers) * 2
         out = cqs.attention(q, k, v, backend="cupy", score_mod=lambda score, b, h, i, j: score + table[j])
     assert_exact(out, q, k, v, bias=2 * numbers[None])
+
+
+def test_a_check_waits_for_the_stream_of_a_device_that_is_not_current(cupy: ModuleType) -> None:
+    with cupy.cuda.Device(cupy.cuda.runtime.getDeviceCount() - 1), cupy.cuda.Stream(non_blocking=True):
+        doubled = cupy.asarray(np.arange(5.0)) * 2
+        with cupy.cuda.Device(0):
+            np.testing.assert_array_equal(on_host(doubled), np.arange(5.0) * 2)
 
 
 def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -148,7 +148,10 @@ def on_host(array: Array) -> npt.NDArray[np.generic]:
         return np.asarray(array)  # NumPy cannot import bfloat16 through DLPack
     array = array.resolve_neg() if is_negative(array) else array
     array = array.cpu() if is_tensor(array) and is_on_gpu(array) else array
-    return array.get() if is_cupy_array(array) else np.from_dlpack(array)
+    if not is_cupy_array(array):
+        return np.from_dlpack(array)
+    with array.device:  # else `get` would not wait for the current stream of that device
+        return np.asarray(array.get())
 
 
 def plain_arithmetic() -> AbstractContextManager[object]:
