@@ -109,13 +109,19 @@ def _check_task(plan: Plan, task: Task) -> None:
     if task is planned or task == planned:
         return
     came, due = set(task.tiles), set(planned.tiles)
+    remedy = "; if this is a part that `cqs.divide` made, first merge all parts by `Worker.join`"
+    remedy *= _area(task) < _area(planned)
     for tile in task.tiles:
         if tile not in due:
-            raise TileError(f"{tile} is foreign: the plan does not give it to task {task.index}")
+            raise TileError(f"{tile} is foreign: the plan does not give it to task {task.index}{remedy}")
     doubled = next((tile for tile, n in Counter(task.tiles).items() if n > 1), None)
     missing = next((tile for tile in planned.tiles if tile not in came), None)
     subject, fault = (doubled, "doubled") if doubled else (missing, "missing") if missing else ("a tile", "moved")
-    raise TileError(f"{subject} of task {task.index} is {fault}: the task is not the plan's")
+    raise TileError(f"{subject} of task {task.index} is {fault}: the task is not the plan's{remedy}")
+
+
+def _area(task: Task) -> int:
+    return sum(len(tile.query) * len(tile.key) for tile in task.tiles)
 
 
 def _first_tile(task: Task) -> str:

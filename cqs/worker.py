@@ -225,6 +225,7 @@ class Worker:
         is_ours &= all(part.changes_scores == (self.scores is not None) for part in parts)
         if not is_ours or _corners(tiles) != _corners(task.tiles):
             rule, remedy = "be all parts that `cqs.divide` made of the task, each once", "run those that are missing"
+            remedy = remedy if is_ours else "some are of another task, or have another scale, mask or bias"
             raise TileError.of("parts", rule, f"{len(parts)} that do not make up task {task.index}", remedy)
         with plain_arithmetic():
             partials = joined(task, [(part.task, part.partials) for part in parts])

@@ -63,6 +63,8 @@ assert tiles.traffic.moved == 168 * 4
 tiles.traffic
 
 # %% [markdown]
+# These are bytes: 624 are read and 48 written, which makes 168 rows of 4. The `results` stay in fast memory.
+#
 # This method is called *resident-query tiles*. In the library it is the strategy `"tiles"`. For long sequences the
 # second term is what counts, and there M · traffic = 4N²: half the memory means twice the traffic.
 #
@@ -308,7 +310,7 @@ print(f"W = 133: a quorum holds {share['cqs'][-1]:.1%} of the tokens, a square g
 #
 # A task may turn out to be too large, because another program takes memory, or a device is small. *CQS Divide* cuts it
 # with a small quorum set of its own. The tokens of the task are put into W new groups, and each part owns some of the
-# tiles. Parts can be divided again.
+# tiles. Parts can be divided again, and `worker.join(task, results)` merges their results for the Tiler.
 #
 # Take all N tokens as one task and divide by 7. There are 7 parts with 3/7 of the tokens each, so together they read
 # 3N. Do this t times, and there are at most 7ᵗ parts that read at most 3ᵗN tokens: a part that gets no tile is left

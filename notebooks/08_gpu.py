@@ -145,7 +145,7 @@ for ax, (title, (n_slots, waits)) in zip(axes, cases.items(), strict=True):
     ax.xaxis.set(label_text="", major_formatter="{x:g}")  # ticks, not seconds
     ax.set_title(f"{title}: {returned} ticks", loc="left", fontsize=10)
     due = into + computing + back + (n_tasks - 1) * (into + computing if n_slots == 1 else max(into, computing))
-    assert (returned, n_early > 0) == (due, not waits and into < computing)
+    assert (returned, n_early > 0) == (due, not waits and into < computing and n_tasks > n_slots)
     if ax is not axes[0]:
         ax.get_legend().remove()
 axes[0].set_xlim(0, n_tasks * (into + computing) + 2 * back)

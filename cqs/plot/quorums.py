@@ -148,12 +148,13 @@ def difference_table(cover: DifferenceCover | CyclicQuorumSet, ax: Any = None) -
     shades = pyplot().matplotlib.colors.to_rgba_array(["#FFFFFF", KINDS[4], KINDS[1], KINDS[5]])
     picture = shades[np.where(table == 0, 0, np.minimum(counts, 3))]
     ax.imshow(picture, interpolation="nearest")
-    if m <= _MOST_DIFFERENCES:
-        size = fitting(m * 3 // 2, most=10)  # up to three digits
+    step = 1 if m <= _MOST_DIFFERENCES else -(-m // 6)
+    size = fitting(len(base[::step]) * 3 // 2, most=10)  # up to three digits
+    if step == 1:
         for row, column in np.ndindex(m, m):
             ax.text(column, row, int(table[row, column]), ha="center", va="center", size=size)
-        ax.set_xticks(range(m), base.tolist(), size=size)
-        ax.set_yticks(range(m), base.tolist(), size=size)
+    ax.set_xticks(range(0, m, step), base[::step].tolist(), size=size)
+    ax.set_yticks(range(0, m, step), base[::step].tolist(), size=size)
     patch = pyplot().matplotlib.patches.Patch
     seen = sorted(set(np.minimum(counts, 3)[table != 0].tolist()))
     names = {1: "reached once", 2: "twice", 3: "more often"}

@@ -7,6 +7,7 @@ import numpy as np
 from cqs.errors import OptionError
 from cqs.plot.style import EMPTY, MOST_LABELLED, axes, fitting, ink_on, pyplot, worker_colours
 from cqs.schedule import Plan
+from cqs.units import plural
 
 __all__ = ["tile_map"]
 
@@ -55,7 +56,7 @@ def tile_map(plan: Plan, worker: int | None = None, ax: Any = None) -> Any:
     ax.set_facecolor(EMPTY)
     for spine in ax.spines.values():  # which would cover the first keys
         spine.set_position(("outward", 2))
-    subject = f"Tiles of {W} tasks" if worker is None else f"Tiles of task {worker} of {len(plan)}"
+    subject = f"Tiles of {plural(W, 'task')}" if worker is None else f"Tiles of task {worker} of {len(plan)}"
     aspect = "equal" if max(T, S) <= _MOST_OBLONG * min(T, S) else "auto"
     ax.set(xlim=(0, S), ylim=(T, 0), aspect=aspect, xlabel="key", ylabel="query")
     ax.set_title(f"{subject}, {type(plan.problem.mask).__name__}")

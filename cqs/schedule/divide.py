@@ -30,7 +30,8 @@ def divide(task: Task, workers: int | None = None) -> tuple[Task, ...]:
     -------
     tuple of Task
         The smaller tasks, with the index and heads of `task`, without those that have no tile. A task with a single
-        query and a single key is returned as it is. O(tiles).
+        query and a single key is returned as it is. O(tiles). `Worker.join` merges their results into that of
+        the task, which the Tiler takes.
 
     References
     ----------

@@ -126,7 +126,7 @@ class Plan(Projection):
         return sum(mask.count(tile.query.tokens, tile.key.tokens) for mask in masks for tile in tiles)
 
     def loads(self) -> list[int]:
-        """Return the `load` of every task. If tasks have all heads, the loads add up to `problem.n_pairs`."""
+        """Return the `load` of every task, in O(W^2). If tasks have all heads, they add up to `problem.n_pairs`."""
         return [self.load(task) for task in self.tasks()]
 
     def held_bytes(self, task: Task) -> int:
