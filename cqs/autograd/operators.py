@@ -160,15 +160,13 @@ def attend(
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
     }  # fmt: skip
-    is_known = _is_plain(options) and not unknown and isinstance(return_lse, bool)
+    is_known = _is_plain(options) and not unknown and isinstance(return_lse, bool) and _is_valid(dropout_p, seed)
     if isinstance(mask, Mask) and _n_tensors(mask) <= _MOST_TENSORS:
         options["rule"], mask = mask.to_dict(), None
     if isinstance(bias, ALiBi):
         options["slopes"], options["offset"], bias = bias.slopes, bias.offset, None
     elif isinstance(bias, Relative):
         options["is_relative"], bias = True, bias.table
-    is_known &= seed is None or (type(seed) is int and seed >= 0)
-    is_known &= isinstance(dropout_p, (int, float)) and not isinstance(dropout_p, bool) and 0 <= dropout_p < 1
     are_tensors &= all(
         isinstance(x, (torch.Tensor, type(None))) and not is_causal_bias(x) for x in (mask, bias, sink_logits)
     )
@@ -184,6 +182,11 @@ def attend(
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
     out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _is_valid(dropout_p: Any, seed: Any) -> bool:
+    is_number = isinstance(dropout_p, (int, float)) and not isinstance(dropout_p, bool)
+    return is_number and 0 <= dropout_p < 1 and (seed is None or (type(seed) is int and seed >= 0))
 
 
 def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -> tuple[Array, Array]:

@@ -230,7 +230,9 @@ def _alias(tensor: Array) -> Array:
         raise BufferError("it has no memory inside `torch.func.functionalize`")
     if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
         return tensor  # which may have no memory of its own
-    if tensor.is_neg() or tensor.is_conj() or tensor._is_zerotensor():  # DLPack would lose these marks
+    if tensor._is_zerotensor():  # which `numpy()` does not notice in PyTorch 2.7
+        raise BufferError("it stands for zeros, and has no memory until it is cloned")
+    if tensor.is_neg() or tensor.is_conj():  # DLPack would lose these marks
         return tensor
     if tensor.numel() and not tensor.untyped_storage().nbytes():  # `numpy()` would return arbitrary numbers
         raise BufferError("its memory was freed, as `fully_shard` does outside of the module of a parameter")

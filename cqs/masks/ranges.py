@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from math import prod
+from math import gcd, prod
 from typing import Any
 
 import numpy as np
@@ -66,12 +66,13 @@ class Ranges(Deferrable):
     def __post_init__(self) -> None:
         starts, stops = _positions("starts", self.starts), _positions("stops", self.stops)
         try:
-            bounds = np.stack(np.broadcast_arrays(starts, stops))  # a copy
+            bounds = [x.copy() for x in np.broadcast_arrays(starts, stops)]
         except ValueError:
             rule, remedy = f"broadcast with `starts`, of shape {starts.shape}", "give a start and a stop for each query"
             raise ShapeError.of("stops", rule, f"shape {stops.shape}", remedy) from None
-        bounds.flags.writeable = False
-        self._set(bounds[0], bounds[1], repeats_along(bounds, -2) if bounds.ndim > 2 else 0)
+        for x in bounds:  # not views of one array, which `torch.compile` 2.10 cannot take if it is read-only
+            x.flags.writeable = False
+        self._set(bounds[0], bounds[1], gcd(*(repeats_along(x, -2) for x in bounds)))
 
     def _set(self, starts: Integers, stops: Integers, head_step: int) -> None:
         object.__setattr__(self, "starts", starts)
