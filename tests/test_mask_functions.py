@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.engines import LocalEngine
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.kernels import Region
 from cqs.kernels.numba.seen import BlockTables
@@ -23,6 +24,7 @@ from cqs.masks import (
     SlidingWindow,
 )
 from cqs.masks.samples import sample_of
+from cqs.scores import ALiBi
 
 
 @pytest.fixture
@@ -262,3 +264,26 @@ def test_array_code_evaluates_a_function_once_more_for_each_head_of_gradients() 
         n_pairs.append(0)
         cqs.attention_backward(x, x, x, x, x, x[..., 0], **options)
     assert n_pairs[1] - n_pairs[0] == 4 * 700**2
+
+
+@pytest.mark.parametrize(("batch", "n_stacks"), [((4,), 1), ((3, 2), 2)])
+@pytest.mark.parametrize("bias", [None, ALiBi.standard(4)], ids=["plain", "slopes"])
+def test_batch_entries_share_what_a_function_answers_for_a_long_head(batch: tuple, n_stacks: int, bias: Any) -> None:
+    pytest.importorskip("numba")
+    rng, sizes = np.random.default_rng(0), []
+    q, k, v = (rng.standard_normal((*batch, n_heads, 700, 32), np.float32) for n_heads in (4, 2, 2))
+
+    def seen(b: int, h: Any, i: np.ndarray, j: np.ndarray) -> np.ndarray:
+        sizes.append(i.size * j.size)
+        return (i + j) % (h + 2) == 0
+
+    def both_passes(mask: Any, threads: int) -> tuple[np.ndarray, ...]:
+        options = {"mask": mask, "bias": bias, "workers": 1, "engine": LocalEngine(threads)}
+        out, lse = cqs.attention(q, k, v, return_lse=True, **options)
+        return out, *cqs.attention_backward(q, q, k, v, out, lse, **options)
+
+    found = both_passes(Predicate(seen), 1)
+    assert sum(sizes) < 2.2 * n_stacks * 4 * 700**2
+    np.testing.assert_equal(both_passes(Predicate(seen), 5), found)
+    for x, expected in zip(found, both_passes(seen(0, *np.ogrid[:4, :700, :700]), 1), strict=True):
+        np.testing.assert_allclose(x, expected, atol=2e-5)

@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import product
 from math import prod
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +21,7 @@ from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
-from cqs.schedule.stacks import Stack
+from cqs.schedule.stacks import Stack, stacks_with_first
 from cqs.schedule.task import head_in_problem
 from cqs.schedule.teams import stages
 from cqs.types import Array
@@ -58,7 +60,7 @@ def differentiate_per_head(
     if region.is_shared and bias_sums is None:
         region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
-    if kernel is differentiate_compiled:
+    if is_compiled := kernel is differentiate_compiled:
         kernel = partial(differentiate_compiled, n_alike=region.n_alike(rows.q.shape[-3] // chunks[0].k.shape[-3]))
         together = differentiate_together(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
@@ -72,6 +74,8 @@ def differentiate_per_head(
             region = region.at(head_in_problem(heads, ()))
             return kernel_of_part(rows, chunks, gradients, region=region, threads=threads)
         return _differentiate_entries(kernel_of_part, rows, chunks, gradients, region, heads, threads)
+    if is_compiled and bias_sums is None and prod(batch) > 1 and region.is_evaluated_by_head:
+        return _differentiate_across_entries(kernel_of_part, rows, chunks, gradients, region, heads, threads)
     return _differentiate_heads(kernel_of_part, rows, chunks, gradients, region, heads, bias_sums, threads)
 
 
@@ -109,7 +113,7 @@ def _differentiate_entries(
     heads: HeadBlock | None,
     threads: int,
 ) -> Array:
-    """Call `kernel` once for each batch entry: with one thread each, and the last few with teams of threads."""
+    """Call `kernel` once for each batch entry."""
     dq = empty(namespace_of(q=rows.q), rows.q.shape, gradients[0].k.dtype, rows.q.device)
 
     def add(b: tuple[int, ...], _: Workspace, threads: int) -> None:
@@ -117,10 +121,32 @@ def _differentiate_entries(
         of_entry = region.at(head_in_problem(heads, b))  # not kept, since it caches what the mask hides
         dq[(*b, ...)] = kernel(rows_of_head(rows, b), *of_keys, region=of_entry, threads=threads)
 
-    entries, captured = list(np.ndindex(*rows.q.shape[:-3])), captured_of(region)
+    _in_teams(list(np.ndindex(*rows.q.shape[:-3])), add, region, threads)
+    return dq
+
+
+def _differentiate_across_entries(
+    kernel: Callable[..., Array], rows: QueryRows, chunks: Sequence[KeyChunk], gradients: Sequence[KeyChunk],
+    region: Region, heads: HeadBlock | None, threads: int,
+) -> Array:  # fmt: skip
+    """Call `kernel` for each head of up to H batch entries, whose dq takes as much memory as that of one entry."""
+    dq, (*batch, H), G = empty(np, rows.q.shape, gradients[0].k.dtype), rows.q.shape[:-2], chunks[0].k.shape[-3]
+
+    def add(unit: tuple[tuple[Stack, tuple[int, ...]], int], _: Workspace, threads: int) -> None:
+        (entries, first), g = unit
+        of_keys = [keys_of_head(some, (*entries, slice(g, g + 1))) for some in (chunks, gradients)]
+        for h in range(g * H // G, (g + 1) * H // G):
+            place, of_head = (*entries, slice(h, h + 1)), region.at(head_in_problem(heads, first, h))
+            dq[place] = kernel(rows_of_head(rows, place), *of_keys, region=of_head, threads=threads)
+
+    _in_teams(list(product(stacks_with_first(batch, H), range(G))), add, region, threads)
+    return dq
+
+
+def _in_teams(units: list[Any], add: Callable[..., None], region: Region, threads: int) -> None:
+    """Compute units with one thread each, and the last few with teams of threads."""
     with compute_threads() as shared:
         shared.reserve(threads)
-        for n, at_once in stages(len(entries), threads, in_flight=threads):
-            share(entries[:n], partial(add, threads=threads // at_once), at_once, captured)
-            entries = entries[n:]
-    return dq
+        for n, at_once in stages(len(units), threads, in_flight=threads):
+            share(units[:n], partial(add, threads=threads // at_once), at_once, captured_of(region))
+            units = units[n:]

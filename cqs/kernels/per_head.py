@@ -16,6 +16,7 @@ from cqs.partial import Partial, copy_into
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
 from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.stacks import stacks_with_first
 from cqs.schedule.task import head_in_problem
 from cqs.types import Array
 
@@ -60,13 +61,15 @@ def attend_per_head(
     result = Partial.empty(xp, (*batch, H, T, E), dtype_of(xp, DTYPES[dtype_name(q)].accumulator), q.device)
     step = region.n_alike(H // G) if is_compiled or not region.has_head_scores else 1
     separate_heads = range(0, H, step) if prod(region.lead[-1:]) > 1 else (None,)
-    for b in np.ndindex(*batch):
+    has_biases = step > 1 and region.has_head_scores
+    are_stacked = is_compiled and region.is_evaluated_by_head and not has_biases
+    for b, entry in stacks_with_first(batch, H // step if are_stacked else 1):  # plans count a result of H heads
         for h in separate_heads:
             query_heads = slice(None) if h is None else slice(h, h + step)
             kv_heads = slice(None) if h is None else slice(h // (H // G), h // (H // G) + 1)
             head_chunks = [KeyChunk(chunk.k[(*b, kv_heads, ...)], chunk.v[(*b, kv_heads, ...)]) for chunk in chunks]
-            first, some = head_in_problem(heads, b, h or 0), q[(*b, query_heads, ...)]
-            if step > 1 and region.has_head_scores:
+            first, some = head_in_problem(heads, entry, h or 0), q[(*b, query_heads, ...)]
+            if has_biases:
                 of_mask = replace(region, mask=region.mask.at(first))
                 part = numba.attend_entries(some, head_chunks, scale=scale, region=of_mask, entries=(first,), **options)
             else:

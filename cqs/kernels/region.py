@@ -94,6 +94,11 @@ class Region(Axes):
         return self.mask.is_shared and prod(self.lead) == 1
 
     @property
+    def is_evaluated_by_head(self) -> bool:
+        """Whether the mask is evaluated pair by pair for each head, and batch entries can share that work."""
+        return not self.mask.has_edges and prod(self.mask.lead[-1:]) > 1 and prod(self.lead[:-1]) == 1
+
+    @property
     def has_score_mod(self) -> bool:
         """Whether a function of the caller changes the scores."""
         return self.scores is not None and self.scores.score_mod is not None

@@ -23,6 +23,7 @@ __all__ = [
     "query_heads",
     "stack_cuts",
     "stack_size",
+    "stacks_with_first",
 ]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
@@ -39,6 +40,12 @@ def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
         axes.insert(0, [cut.start if len(cut) == 1 else slice(cut.start, cut.stop) for cut in even_cuts(n, most)])
         most = max(most // max(n, 1), 1)
     return axes
+
+
+def stacks_with_first(shape: Sequence[int], most: int) -> Iterator[tuple[Stack, tuple[int, ...]]]:
+    """Yield each combination of `stack_cuts`, and the index of its first element."""
+    for stack in product(*stack_cuts(shape, most)):
+        yield stack, tuple(i.start if isinstance(i, slice) else i for i in stack)
 
 
 def grouped_stacks(shape: Sequence[int], most: int) -> Iterator[tuple[Stack, Stack]]:
