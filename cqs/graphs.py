@@ -30,7 +30,7 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        torch = _torch or _find()
+        torch = _loaded()
         compiler: Any = getattr(torch, "compiler", None)
         is_compiling = hasattr(compiler, "is_compiling") and compiler.is_compiling()  # missing in old versions
         if instead is not None and (is_compiling or _is_recorded(torch)):
@@ -54,7 +54,7 @@ def is_traced_by_torch() -> bool:
 
     `torch.jit.trace`, `make_fx` and `torch.export` do that. `FakeTensorMode` counts too: there are no numbers to read.
     """
-    torch, tracing = _torch or _find(), sys.modules.get("torch.fx.experimental.proxy_tensor")
+    torch, tracing = _loaded(), sys.modules.get("torch.fx.experimental.proxy_tensor")
     get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
     get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
     return torch is not None and (torch.jit.is_tracing() or get_mode() is not None or _is_faked(torch))
@@ -62,7 +62,7 @@ def is_traced_by_torch() -> bool:
 
 def is_in_graph(x: object) -> bool:
     """Whether this is a tensor or a symbolic size while PyTorch compiles or traces, so that its numbers may change."""
-    torch = _torch or _find()
+    torch = _loaded()
     if _modes_of(torch) is None or not isinstance(x, (torch.Tensor, torch.SymInt)):
         return False
     return getattr(getattr(torch, "compiler", None), "is_compiling", bool)() or is_traced_by_torch()
@@ -80,7 +80,7 @@ def _is_faked(torch: Any) -> bool:
 
 def is_transformed_by_torch() -> bool:
     """Whether this runs inside `torch.vmap`, `torch.func.grad` or the like. PyTorch must have been imported."""
-    return bool(getattr((_torch or _find())._C, "_are_functorch_transforms_active", bool)())
+    return bool(getattr(_loaded()._C, "_are_functorch_transforms_active", bool)())
 
 
 def hidden_from_checkpoints() -> AbstractContextManager[object]:
@@ -89,18 +89,28 @@ def hidden_from_checkpoints() -> AbstractContextManager[object]:
     It keeps results of operators, and hands them out in the same order when it computes again. But a caller's function
     is checked only the first time, and which blocks a thread gets differs from call to call.
     """
-    modes = _modes_of(_torch or _find())
+    modes = _modes_of(_loaded())
     if modes is None:
         return nullcontext()
     is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in modes._get_current_dispatch_mode_stack())
     return modes._disable_current_modes() if is_selective and not is_traced_by_torch() else nullcontext()
 
 
-def _find() -> Any:
-    """Return PyTorch if it is imported, and remember it, since `torch.compile` traces `sys.modules` for a second."""
+def _loaded() -> Any:
+    """Return PyTorch if it is imported, else None."""
+    return _torch if _find() else None
+
+
+def _find() -> bool:
+    """Look for PyTorch, and remember it."""
     global _torch
-    _torch = sys.modules.get("torch")
-    return _torch
+    _torch = _torch or sys.modules.get("torch")
+    return _torch is not None
+
+
+# What `torch.compiler.assume_constant_result` does. Otherwise the compiler would trace `sys.modules` for a second, and
+# compile a whole model again because `_torch` has changed.
+_find._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def _is_compiler_imported() -> bool:

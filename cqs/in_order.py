@@ -110,7 +110,7 @@ def _check_task(plan: Plan, task: Task) -> None:
         return
     came, due = set(task.tiles), set(planned.tiles)
     remedy = "; if this is a part that `cqs.divide` made, first merge all parts by `Worker.join`"
-    remedy *= _area(task) < _area(planned)
+    remedy = remedy if _area(task) < _area(planned) else ""
     for tile in task.tiles:
         if tile not in due:
             raise TileError(f"{tile} is foreign: the plan does not give it to task {task.index}{remedy}")

@@ -7,7 +7,7 @@ import pytest
 
 import cqs
 from cqs.errors import DTypeError, OptionError, ShapeError
-from cqs.masks import Blocks, Causal, Ranges, Sinks
+from cqs.masks import Blocks, Causal, Random, Ranges, Sinks
 
 jax = pytest.importorskip("jax")
 
@@ -62,6 +62,8 @@ def test_a_known_layout_is_not_analysed_again(monkeypatch: pytest.MonkeyPatch) -
         (lambda n: Blocks(n, 4), DTypeError, "`layout` must be of type bool"),
         (lambda n: Blocks(n > 0, 4), ShapeError, "`layout` must broadcast"),
         (lambda n: Blocks(n > 0, 0), OptionError, "`size` must"),
+        (lambda n: Blocks(n > 0, n.max()), OptionError, "`size` must be known, got a value that JAX traces"),
+        (lambda n: Random(0.5, jax.random.key(n.max())), OptionError, "`seed` must be whole numbers, got traced key"),
     ],
 )
 def test_bad_arrays_are_refused_while_they_are_traced(made: Any, error: type[Exception], message: str) -> None:

@@ -1,6 +1,8 @@
 """Masks of arrays that PyTorch or JAX traces: one program serves all their numbers."""
 
 import io
+import pickle
+import shutil
 from collections.abc import Iterator
 from operator import iand, ior
 from typing import Any
@@ -141,20 +143,50 @@ def test_more_tensors_than_an_operator_takes_break_the_graph(torch: Any, n_tenso
     assert_like_plain_calls(torch, program, made)
 
 
-def test_a_mask_keeps_the_numbers_from_when_it_was_made(torch: Any) -> None:
-    def made(n: Any) -> Any:
-        position = n[:, 0] - 8
-        mask = Causal(position)
-        position += 1
-        return mask
+@pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.lengthy)])
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script_method")
+def test_tensors_of_a_mask_may_change_before_the_backward_pass(torch: Any, backend: str) -> None:
+    if backend == "inductor" and shutil.which("g++") is None:
+        pytest.skip("needs a C++ compiler")
 
-    assert_like_plain_calls(torch, torch.compile(layer_of(torch, made), backend="aot_eager", fullgraph=True), made)
+    @torch.compile(backend=backend, fullgraph=True)
+    def step(x: Any, position: Any, seen: Any) -> Any:
+        mask = Causal(position) & seen.expand(N, N)
+        position += 3
+        out = attention(x, x, x, mask=mask)
+        seen.fill_(True)
+        return out
+
+    attention = cqs.autograd.attention
+    assert_like_plain_calls(
+        torch, lambda x, n: step(x, n[:, 0] - 8, n[0] > 5), lambda n: Causal(n[:, 0] - 8) & (n[:1] > 5)
+    )
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace", "ignore:torch.as_tensor results")
+def test_a_trace_takes_lists_and_numbers_of_numpy_beside_a_tensor(torch: Any) -> None:
+    def made(n: Any) -> Any:
+        texts = Documents([n.shape[1] // 2] * 2, is_causal=True, window=n[0, 0])
+        return texts & KeyLengths(n[:, 0], np.array([4, 9, 16])) | SlidingWindow(np.int64(1), offset=n[0, 1])
+
+    program = torch.jit.trace(layer_of(torch, made), (torch.tensor(X), torch.tensor(NUMBERS[0])))
+    assert_like_plain_calls(torch, program, made)
+
+
+def test_a_mask_that_has_left_its_graph_has_fields_and_counts_by_its_edges(torch: Any) -> None:
+    mask = pickle.loads(pickle.dumps(torch.compile(lambda n: Causal(n + 1), backend="eager")(torch.tensor(-1))))
+    assert (mask.offset, mask.count(range(10**6), range(10**6))) == (0, 10**6 * (10**6 + 1) // 2)
 
 
 def test_an_exported_offset_follows_the_lengths(torch: Any) -> None:
     layer, x = layer_of(torch, lambda past: Causal(past.shape[0] - N)), torch.tensor(X)
     program = torch.export.export(layer, (x, torch.ones(9)), dynamic_shapes=(None, [torch.export.Dim("S")])).module()
     np.testing.assert_allclose(program(x, torch.ones(20)), expected(Causal(4))[0], atol=1e-6)
+
+
+def test_a_model_whose_first_call_is_compiled_is_compiled_once(torch: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.graphs._torch", None)  # as in a new process
+    test_pytorch_compiles_one_graph(torch, lambda _: None)
 
 
 def test_wrong_numbers_are_refused_when_the_graph_runs(torch: Any) -> None:

@@ -5,7 +5,6 @@ and tensors, which may change from call to call. Imported on first use, since it
 """
 
 import json
-from math import inf
 from typing import Any, Never
 
 import numpy as np
@@ -14,16 +13,15 @@ from torch.fx.experimental.symbolic_shapes import guard_scalar
 
 from cqs.autograd.dropout import by_two_calls
 from cqs.autograd.function import Inputs
+from cqs.autograd.mask_operands import as_operands, from_operands, n_tensors
 from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.graphs import is_symbolic, is_traced_by_torch, is_transformed_by_torch
-from cqs.masks import And, Mask, Not, Or, is_json, mask_from_dict
-from cqs.masks.algebra import operands_of
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.masks import Mask
 from cqs.masks.conversion import as_mask, is_causal_bias
-from cqs.masks.deferred import Deferred
 from cqs.masks.reading import read_tensor
 from cqs.scores import ALiBi, Relative
 from cqs.types import Array
@@ -160,9 +158,10 @@ def attend(
         "workers": workers, "memory": memory, "is_causal": is_causal, "scale": scale, "softcap": softcap,
         "strategy": strategy,
     }  # fmt: skip
-    is_known = _is_plain(options) and not unknown and isinstance(return_lse, bool) and _is_valid(dropout_p, seed)
-    if isinstance(mask, Mask) and _n_tensors(mask) <= _MOST_TENSORS:
-        options["rule"], mask = mask.to_dict(), None
+    is_known = n_tensors(options) == 0 and not unknown and isinstance(return_lse, bool) and _is_valid(dropout_p, seed)
+    makes_graph = torch.compiler.is_compiling() or is_traced_by_torch()  # under other modes, all derivatives work
+    if isinstance(mask, Mask) and n_tensors(rule := as_operands(mask)) <= (_MOST_TENSORS if makes_graph else 0):
+        options["rule"], mask = rule, None
     if isinstance(bias, ALiBi):
         options["slopes"], options["offset"], bias = bias.slopes, bias.offset, None
     elif isinstance(bias, Relative):
@@ -176,8 +175,7 @@ def attend(
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators
     q, k, v = in_autocast(q, k, v)
-    is_in_graph = torch.compiler.is_compiling() or is_traced_by_torch()  # under other modes, all derivatives work
-    if dropout_p and not (is_in_graph and q.dtype == k.dtype == v.dtype):
+    if dropout_p and not (makes_graph and q.dtype == k.dtype == v.dtype):
         return None
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
     out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
@@ -239,22 +237,6 @@ def _as_text(options: dict[str, Any]) -> str:
     return json.dumps(options)
 
 
-def _n_tensors(mask: Mask) -> float:
-    """Return the number of tensors in `Mask.to_dict`; infinity if that has anything else that is not plain."""
-    if isinstance(mask, Deferred):
-        others = [x for x in mask.arguments.values() if not (_is_plain(x) or is_symbolic(x))]
-        return len(others) if all(isinstance(x, torch.Tensor) and not is_distributed(x) for x in others) else inf
-    if type(mask) in (And, Or, Not):
-        return sum([_n_tensors(part) for part in operands_of(mask)])
-    return 0 if is_json(mask) else inf
-
-
-def _is_plain(value: Any) -> bool:
-    if isinstance(value, dict):
-        return all(map(_is_plain, value.values()))
-    return all(map(_is_plain, value)) if isinstance(value, tuple) else isinstance(value, (int, float, str, type(None)))
-
-
 def _without_numbers(value: Any, whole: list[int], real: list[float], tensors: list[Array]) -> Any:
     """Move the numbers and tensors of nested dictionaries and tuples to lists, and put their places there."""
     if isinstance(value, dict):
@@ -279,16 +261,17 @@ def _read(
 ) -> tuple[Changing, dict[str, Any]]:  # fmt: skip
     """Return the arguments of a pass beside q, k and v, from what is `_written`."""
 
-    def with_number(entry: dict[str, Any]) -> Any:
+    def restored(entry: dict[str, Any]) -> Any:
+        if "kind" in entry:
+            return from_operands(entry)
         if "tensor" in entry:
             return read_tensor(in_mask[entry["tensor"]])
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
         return entry if numbers is None else numbers[entry.popitem()[1]]
 
-    options: dict[str, Any] = {"engine": None, "score_mod": None} | json.loads(text, object_hook=with_number)
-    rule, is_relative = options.pop("rule", None), options.pop("is_relative", False)
+    options: dict[str, Any] = {"engine": None, "score_mod": None} | json.loads(text, object_hook=restored)
+    mask, is_relative = options.pop("rule", mask), options.pop("is_relative", False)
     slopes, offset = options.pop("slopes", None), options.pop("offset", 0)
-    mask = mask if rule is None else mask_from_dict(rule)
     changing = Changing(mask, sink_logits, bias if slopes is None else ALiBi(slopes, offset), is_relative)
     if "dropout" not in options:
         return changing, options

@@ -119,7 +119,7 @@ def attention(
         for name in ("bias", "table", "sink_logits")
         if is_of_jax(options.get(name)) or isinstance(options.get(name), np.ndarray)
     }
-    joined = _joined(options, {name: stand_in(x) for name, x in arrays.items()})
+    joined = _joined(options, {name: stand_in(x, problem) for name, x in arrays.items()})
     with outside_of_tracing():  # a `Predicate` may call functions of JAX
         cqs.api.plan(*(tuple(x.shape) for x in (q, k, v)), dtype=problem.dtype, **joined)  # checks the arguments
         is_mapped_in_turn = not can_add_axes(rule) or _counts_entries(joined["mask"], problem)

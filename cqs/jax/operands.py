@@ -9,7 +9,7 @@ import numpy.typing as npt
 from cqs.backend.arrays import is_of_jax
 from cqs.broadcasting import broadcasts
 from cqs.checks import refuse_ref
-from cqs.errors import ShapeError
+from cqs.errors import OptionError, ShapeError
 from cqs.masks import Blocks, Dense, Mask, Ranges
 from cqs.masks.algebra import operands_of
 from cqs.masks.deferred import Deferred
@@ -21,6 +21,7 @@ from cqs.types import Array
 __all__ = ["Recipe", "can_add_axes", "changeable", "of_rank", "stand_in", "with_arrays", "without_arrays"]
 
 _AXES = {"starts": "(*B, H, T) = ", "stops": "(*B, H, T) = ", "layout": "(*B, H, blocks of queries, blocks of keys) = "}
+_NEVER_TRACED = "is_causal", "is_complement", "probability", "size"
 _OF_HEADS = Dense, Blocks, Ranges  # whose arrays have the axes `(*B, H)`, to which `jax.vmap` may add one
 
 
@@ -61,7 +62,9 @@ def _operands(mask: Deferred, problem: AttentionProblem) -> dict[str, Any]:
     if mask.kind is Dense:
         return {name: of_rank("mask", x, (*heads, T, S)) for name, x in mask.arguments.items()}
     traced = {name: x for name, x in mask.arguments.items() if is_traced(x)}
-    like = mask.make(**mask.arguments | {name: stand_in(x) for name, x in traced.items()})  # checks the others
+    for name, x in traced.items():
+        _check_traced(name, x)
+    like = mask.make(**mask.arguments | {name: stand_in(x, problem) for name, x in traced.items()})  # checks the rest
     if isinstance(like, Ranges):
         known = (x.clip(0, S).astype(np.min_scalar_type(S)) for x in like.arrays)
         bounds = dict(zip(("starts", "stops"), known, strict=True)) | traced
@@ -71,11 +74,21 @@ def _operands(mask: Deferred, problem: AttentionProblem) -> dict[str, Any]:
     return {name: getattr(like, name) for name in mask.arguments if name not in traced} | traced
 
 
-def stand_in(x: Array) -> npt.NDArray[Any]:
+def stand_in(x: Array, problem: AttentionProblem) -> npt.NDArray[Any]:
     """Return a NumPy array with the shape and dtype of another array, and with values that any mask takes."""
-    row = np.zeros(x.shape[-1:] if x.dtype.kind in "iu" else (), np.dtype(x.dtype))
-    row.reshape(-1)[: row.ndim] = 1  # as lengths of documents, T zeros would be taken for their numbers
-    return np.broadcast_to(row, x.shape)
+    if x.dtype.kind not in "iu" or x.ndim == 0 or 0 in (problem.n_queries, problem.n_keys):
+        return np.broadcast_to(np.zeros((), np.dtype(x.dtype)), x.shape)
+    is_first = np.arange(x.shape[-1]) == 0  # `Documents` would take T zeros for the numbers of documents
+    return np.broadcast_to(is_first.astype(x.dtype), x.shape)
+
+
+def _check_traced(name: str, x: Array) -> None:
+    """Refuse a traced argument of a mask whose error would otherwise quote its `stand_in`."""
+    if name in _NEVER_TRACED:
+        raise OptionError.of(name, "be known", "a value that JAX traces", "make it a static argument of `jax.jit`")
+    if name != "layout" and getattr(x.dtype, "kind", None) not in ("i", "u"):
+        remedy = "convert it, as by `astype(int)`; for a seed, draw `jax.random.bits(key)`"
+        raise OptionError.of(name, "be whole numbers", f"traced {x.dtype}", remedy)
 
 
 def with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:

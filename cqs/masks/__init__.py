@@ -1,6 +1,5 @@
 """Masks, which define the keys that each query sees. They answer for rectangles, and combine with `&`, `|` and `~`."""
 
-from collections.abc import Callable
 from dataclasses import fields
 from typing import Any
 
@@ -43,9 +42,6 @@ _KINDS: dict[str, type[Mask]] = {
     cls.__name__: cls
     for cls in (NoMask, Causal, LowerRight, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Random, And, Or, Not)
 }
-# these are only written by a `Deferred` mask
-_OF_ARRAYS: tuple[Callable[..., Mask], ...] = Blocks, Dense, Ranges, Documents.from_segments
-_MAKERS = _KINDS | {make.__qualname__: make for make in _OF_ARRAYS}
 
 
 def is_json(mask: Mask) -> bool:
@@ -60,6 +56,6 @@ def mask_from_dict(values: dict[str, Any]) -> Mask:
     """Return the mask from the values of `Mask.to_dict`."""
     fields = dict(values)
     kind = fields.pop("kind", None)
-    if kind not in _MAKERS:
+    if kind not in _KINDS:
         raise OptionError.of("mask", f"be one of {', '.join(_KINDS)}", repr(kind), "was it written by a newer cqs?")
-    return _MAKERS[kind](**{name: mask_from_dict(v) if isinstance(v, dict) else v for name, v in fields.items()})
+    return _KINDS[kind](**{name: mask_from_dict(v) if isinstance(v, dict) else v for name, v in fields.items()})

@@ -11,7 +11,6 @@ from array_api_compat import is_torch_array
 from cqs.caching import lazy_property
 from cqs.errors import BackendError
 from cqs.graphs import is_in_graph, is_symbolic, untraced
-from cqs.masks.evaluated import EvaluatedMask
 from cqs.masks.mask import Mask
 from cqs.masks.reading import is_traced, read_tensor
 from cqs.types import Booleans, Integers
@@ -45,7 +44,7 @@ def must_wait(kind: type[Deferrable], *arguments: Any) -> bool:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Deferred(EvaluatedMask):
+class Deferred(Mask):
     """The class of a mask and its arguments, some of which are traced. They are checked when the mask is made.
 
     `cqs.jax.attention` and the operators of `cqs.autograd` pass the arrays on as operands. If this leaves a graph of
@@ -75,6 +74,11 @@ class Deferred(EvaluatedMask):
         """The function that takes the arguments."""
         return getattr(self.kind, self.method) if self.method else self.kind
 
+    @property
+    def name(self) -> str:
+        """The name of that function."""
+        return f"{self.kind.__name__}.{self.method}" if self.method else self.kind.__name__
+
     @untraced
     def made(self) -> Mask:
         """Return the mask. Raise a `BackendError` if the arguments still have no numbers."""
@@ -102,6 +106,11 @@ class Deferred(EvaluatedMask):
         """Whether the mask is."""
         return self.made().is_shared
 
+    @property
+    def has_edges(self) -> bool:
+        """Whether the mask has."""
+        return self.made().has_edges
+
     def at(self, index: tuple[int, ...]) -> Mask:
         """Make the mask, and return that of one batch entry and head."""
         return self.made().at(index)
@@ -114,16 +123,21 @@ class Deferred(EvaluatedMask):
         """Make the mask, and ask it."""
         return self.made().visible(q_idx, k_idx)
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return what `mask_from_dict` makes the mask of, once its arrays have numbers."""
-        return {"kind": self._name, **self.arguments}
+    def edges(self, queries: Integers) -> Integers:
+        """Make the mask, and ask it."""
+        return self.made().edges(queries)
 
-    @property
-    def _name(self) -> str:
-        return f"{self.kind.__name__}.{self.method}" if self.method else self.kind.__name__
+    def to_dict(self) -> dict[str, Any]:
+        """Make the mask, and ask it."""
+        return self.made().to_dict()
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "kind" and name in self.kind.__match_args__:  # `kind` is missing while this is unpickled
+            return getattr(self.made(), name)
+        raise AttributeError(name)
 
     def __repr__(self) -> str:
-        return f"{self._name}(<traced>)"
+        return f"{self.name}(<traced>)"
 
 
 def _copy(x: Any) -> Any:
@@ -132,7 +146,11 @@ def _copy(x: Any) -> Any:
         return tuple(map(_copy, x))
     if isinstance(x, np.ndarray):
         return x.copy()
-    return x.clone() if is_in_graph(x) and not is_symbolic(x) else x
+    if not is_in_graph(x) or is_symbolic(x):
+        return x
+    from cqs.masks.tensor_copy import copy_of  # needs PyTorch
+
+    return copy_of(x)
 
 
 def _numbers(x: Any) -> Any:

@@ -38,10 +38,6 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
     return array
 
 
-class _NoNumbersError(BackendError, NotImplementedError):
-    """`torch.compile` tries `rule & tensor` without numbers. After a `NotImplementedError`, it waits for them."""
-
-
 def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
@@ -70,8 +66,8 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     except (TypeError, ValueError, RuntimeError) as error:
         got = f"{type(array).__name__}, {error}"
         remedy = "move it to the machine's memory; inside `torch.func`, give a tensor itself as `mask`"
-        kind = _NoNumbersError if hasattr(array, "fake_mode") else BackendError
-        raise kind.of(name, "be an array that NumPy can read", got, remedy) from None
+        remedy = "make the mask again: it is left over from a trace" if hasattr(array, "fake_mode") else remedy
+        raise BackendError.of(name, "be an array that NumPy can read", got, remedy) from None
 
 
 def _is_large_and_lazy(array: Any) -> bool:

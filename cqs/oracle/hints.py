@@ -16,7 +16,7 @@ _ENOUGH = 16  # distinct numbers, which do not all fit in 16 bits by chance
 
 def hints_of_axes(problem: AttentionProblem) -> list[str]:
     """Return a hint if the axis of heads seems to be that of tokens."""
-    if problem.n_heads <= max(problem.n_queries, _MANY_HEADS):
+    if problem.n_heads <= max(problem.n_queries, problem.n_keys, _MANY_HEADS):
         return []
     sizes = f"{problem.n_heads} heads of {problem.n_queries} queries"
     return [f"there are {sizes}: axes must be (..., heads, tokens, width), and perhaps two are swapped"]

@@ -1,0 +1,67 @@
+"""Masks as dictionaries of numbers and tensors, for operators. Imported on first use, since it needs PyTorch."""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+import numpy as np
+import torch
+
+from cqs.checks import is_distributed
+from cqs.masks import And, Blocks, Dense, Documents, Mask, Not, Or, Ranges, is_json, mask_from_dict
+from cqs.masks.deferred import Deferred
+from cqs.masks.tensor_copy import copy_of
+from cqs.types import Array
+
+__all__ = ["as_operands", "from_operands", "n_tensors"]
+
+_OF_ARRAYS: dict[str, Callable[..., Mask]] = {
+    "Blocks": Blocks, "Dense": Dense, "Ranges": Ranges, "Documents.from_segments": Documents.from_segments,
+}  # fmt: skip
+
+
+def as_operands(mask: Any) -> Any:
+    """Return `Mask.to_dict`, with the arguments of `Deferred` masks. Parts that no operator takes stay as they are."""
+    if type(mask) in (And, Or):
+        return {"kind": type(mask).__name__, "left": as_operands(mask.left), "right": as_operands(mask.right)}
+    if type(mask) is Not:
+        return {"kind": "Not", "mask": as_operands(mask.mask)}
+    if not isinstance(mask, Deferred):
+        return mask.to_dict() if is_json(mask) else mask
+    convert = _unchanging if mask.kind is Dense else _without_numpy
+    return {"kind": mask.name, **{name: convert(x) for name, x in mask.arguments.items()}}
+
+
+def from_operands(values: dict[str, Any]) -> Mask:
+    """Return the mask of one dictionary of `as_operands`, whose tensors have been read, and whose parts are masks."""
+    make = _OF_ARRAYS.get(values["kind"])
+    return mask_from_dict(values) if make is None else make(**{name: x for name, x in values.items() if name != "kind"})
+
+
+def n_tensors(value: Any) -> float:
+    """Count the tensors in nested dictionaries and tuples; infinity if anything else is there but numbers and text."""
+    if isinstance(value, (dict, tuple)):
+        return sum([n_tensors(part) for part in (value.values() if isinstance(value, dict) else value)])
+    if isinstance(value, torch.Tensor):
+        return inf if is_distributed(value) else 1
+    return 0 if value is None or isinstance(value, (int, float, str, torch.SymInt)) else inf
+
+
+def _without_numpy(x: Any) -> Any:
+    return torch.as_tensor(x) if isinstance(x, (np.ndarray, np.integer)) else x
+
+
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]  # PyTorch 2.10 would trace it as True
+def _may_be_exported() -> bool:
+    return not hasattr(torch.compiler, "is_exporting") or torch.compiler.is_exporting()
+
+
+def _unchanging(array: Array) -> Array:
+    """Copy the array of a `Dense` for the backward pass, as plain calls do, but not what `expand` has repeated.
+
+    Only `torch.compile` checks that strides stay the same. In other graphs, PyTorch watches the tensor for changes.
+    """
+    if _may_be_exported() or not (torch.compiler.is_compiling() and torch.is_grad_enabled()):
+        return array
+    once = array[tuple([slice(1) if stride == 0 else slice(None) for stride in array.stride()])]
+    return copy_of(once).expand(array.shape)

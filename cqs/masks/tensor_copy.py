@@ -1,0 +1,21 @@
+"""A copy of a tensor that PyTorch's compiler keeps. Imported on first use, since it needs PyTorch.
+
+Inductor leaves out a `clone`, even if the original changes before the backward pass, as the position in a cache does.
+"""
+
+import torch
+
+from cqs.types import Array
+
+__all__ = ["copy_of"]
+
+
+@torch.library.custom_op("cqs::copy_of", mutates_args=(), schema="(Tensor x) -> Tensor")
+def copy_of(x: Array) -> Array:
+    """Return a contiguous copy."""
+    return x.clone(memory_format=torch.contiguous_format)
+
+
+@copy_of.register_fake
+def _(x: Array) -> Array:
+    return x.new_empty(x.shape)
