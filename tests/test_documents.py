@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from problems import ON_NUMPY, dout_for
 
 import cqs
-from cqs.errors import CQSError, OptionError
+from cqs.errors import BackendError, CQSError, OptionError
 from cqs.masks import Causal, Documents, KeyLengths, Mask
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -173,7 +173,7 @@ def test_segments_may_be_on_a_gpu_as_lengths_may() -> None:
     assert Documents.from_segments(OnGPU()) == Documents([[2, 1], [1, 1, 1]])
 
 
-def test_segments_that_jax_traces_are_refused_for_that_reason() -> None:
+def test_segments_that_jax_traces_cannot_be_read_yet() -> None:
     jax = pytest.importorskip("jax")
-    with pytest.raises(OptionError, match=r"`ids` must be numbers that are known, got .*; .* a traced array of bool"):
-        jax.jit(Documents.from_segments)(np.arange(4))
+    with pytest.raises(BackendError, match="`mask` must hold numbers, got a value that JAX traces"):
+        jax.jit(lambda ids: Documents.from_segments(ids).lengths)(np.arange(4))

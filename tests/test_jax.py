@@ -360,7 +360,7 @@ def test_numbers_that_are_traced_are_refused(arrays: Arrays) -> None:
     q, k, v = given(arrays)
     with pytest.raises(OptionError, match=r"`scale` must be a number that is known, .*multiply q by it"):
         jax.jit(lambda scale: cqs.jax.attention(q, k, v, scale=scale))(0.5)
-    with pytest.raises(OptionError, match=r"`lengths` must be numbers that are known, .* but no list of them"):
+    with pytest.raises(OptionError, match=r"`lengths\[0\]` must be numbers that are known, .* but no list of them"):
         jax.jit(lambda n: cqs.jax.attention(q, k, v, mask=KeyLengths([n, S])))(50)
     with pytest.raises(BackendError, match="`mask` must hold numbers, got a value that JAX traces; call `cqs"):
         jax.jit(lambda seen: cqs.attention(q, k, v, mask=Blocks(seen, 40)))(jnp.ones((2, 2), bool))

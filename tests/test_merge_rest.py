@@ -21,7 +21,7 @@ Merging = Callable[[Partial, Partial], Partial]
 
 def by_array_code(xp: Any) -> Merging:
     def merging(a: Partial, b: Partial) -> Partial:
-        there = (Partial(*(xp.asarray(x) for x in (p.out, p.lse, p.rest))) for p in (a, b))
+        there = (Partial(*(xp.asarray(x.copy()) for x in (p.out, p.lse, p.rest))) for p in (a, b))
         found = merge(*there)
         return Partial(*map(np.from_dlpack, (found.out, found.lse, found.rest)))
 

@@ -164,7 +164,7 @@ def _attention(
     by_tokens = by_tokens and is_better_by_tokens(q, v, memory)
     # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
     is_plain = dropout_p == 0 and score_mod is None and memory is None
-    is_trained = _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), mask)
+    is_trained = _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), None if is_causal_bias(mask) else mask)
     if is_plain and not is_trained:
         out = empty_by_tokens(q, k, v, q.dtype) if by_tokens else None
         return cqs.api.attention(
