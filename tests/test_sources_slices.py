@@ -44,7 +44,7 @@ def test_xarray_has_the_chunks_of_its_file_until_it_is_loaded(tmp_path: Path) ->
     stored = xr.Dataset({"k": (("token", "head", "width"), X.swapaxes(0, 1))})
     stored.to_zarr(tmp_path / "k.zarr", encoding={"k": {"chunks": (10, 2, 8)}}, consolidated=False)
     k = xr.open_zarr(tmp_path / "k.zarr", chunks=None, consolidated=False).k.transpose("head", ...)
-    assert SliceInput.of(k, "k").chunk == (2, 10, 8)
+    assert SliceInput.of(k, "k").chunk == SliceInput.of(k.rename(token="key"), "k").chunk == (2, 10, 8)
     assert SliceInput.of(k.load(), "k").chunk is None
 
 

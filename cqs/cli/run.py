@@ -91,7 +91,7 @@ def command(args: Arguments) -> int:
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
     if not args.quiet:
-        _warn(plan, unread)
+        _warn(plan, [] if args.mask or args.bias else unread)
     counts, outputs = Recorder(most=0), [targets[name] for name in ("out", "lse") if name in targets]
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None

@@ -35,7 +35,8 @@ def _chunks(array: Any) -> object:
         return chunks
     is_lazy = getattr(array, "_in_memory", True) is False
     if is_lazy and (of_file := getattr(array, "encoding", {}).get("preferred_chunks")):
-        return tuple(of_file.get(axis, 1) for axis in array.dims)  # xarray without Dask
+        renamed = (n for axis, n in of_file.items() if axis not in array.dims)  # xarray keeps the names of the file
+        return tuple(of_file.get(axis) or next(renamed, 1) for axis in array.dims)
     return getattr(array, "chunkshape", None)  # PyTables
 
 
