@@ -23,6 +23,7 @@ LAYERS = (
         "broadcasting",
         "pickling",
         "graphs",
+        "tensor_copy",
         "storage",
     ),
     ("functions",),

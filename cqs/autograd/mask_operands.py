@@ -10,7 +10,7 @@ import torch
 from cqs.checks import is_distributed
 from cqs.masks import And, Blocks, Dense, Documents, Mask, Not, Or, Ranges, is_json, mask_from_dict
 from cqs.masks.deferred import Deferred
-from cqs.masks.tensor_copy import copy_of
+from cqs.tensor_copy import copy_of
 from cqs.types import Array
 
 __all__ = ["as_operands", "from_operands", "n_tensors"]

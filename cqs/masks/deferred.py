@@ -148,7 +148,7 @@ def _copy(x: Any) -> Any:
         return x.copy()
     if not is_in_graph(x) or is_symbolic(x):
         return x
-    from cqs.masks.tensor_copy import copy_of  # needs PyTorch
+    from cqs.tensor_copy import copy_of  # needs PyTorch
 
     return copy_of(x)
 

@@ -5,17 +5,15 @@ Inductor leaves out a `clone`, even if the original changes before the backward 
 
 import torch
 
-from cqs.types import Array
-
 __all__ = ["copy_of"]
 
 
 @torch.library.custom_op("cqs::copy_of", mutates_args=(), schema="(Tensor x) -> Tensor")
-def copy_of(x: Array) -> Array:
+def copy_of(x: torch.Tensor) -> torch.Tensor:
     """Return a contiguous copy."""
     return x.clone(memory_format=torch.contiguous_format)
 
 
 @copy_of.register_fake
-def _(x: Array) -> Array:
+def _(x: torch.Tensor) -> torch.Tensor:
     return x.new_empty(x.shape)
