@@ -29,6 +29,8 @@ def test_arrays_of_an_archive_that_are_not_read_are_named(cli: Run) -> None:
     np.savez("x.npz", q=X, k=X, v=X, out=X, attn_mask=np.tri(200, dtype=bool))
     assert "`attn_mask` of the archive is not used" in cli("run x.npz -o out.npy")[2]
     assert json.loads(cli("verify x.npz out.npy --json")[1])["not_checked"] == ["out", "attn_mask"]
+    np.save("bias.npy", np.zeros((1, 200), np.float32))
+    assert "`attn_mask` of the archive is not used" in cli("run x.npz -o biased.npy --bias bias.npy")[2]
 
 
 def test_the_reported_dtype_is_that_of_the_file(cli: Run) -> None:

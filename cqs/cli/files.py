@@ -36,7 +36,6 @@ __all__ = [
 FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
 _BEYOND_THE_END = 8  # "not enough memory", the error of Windows for a map that is longer than its file
-_FIRST_NAME_BYTES = 300  # of a ZIP file, in which the name of its first member is
 # errors that NumPy and `zipfile` raise when they read a damaged file
 _UNREADABLE = (
     ValueError, EOFError, KeyError, TypeError, OverflowError, RuntimeError, lzma.LZMAError, zipfile.BadZipFile,
@@ -170,10 +169,14 @@ def refuse_unfinished(path: str) -> None:
         raise OptionError.of(path, "be a finished output", got, "run `cqs run` again")
 
 
+def _has_pickle(path: str) -> bool:
+    with suppress(*_UNREADABLE, OSError), zipfile.ZipFile(path) as archive:
+        return any(name.endswith("/data.pkl") for name in archive.namelist())
+    return False
+
+
 def _refuse_pickles(path: str) -> None:
-    with open(path, "rb") as file:
-        start = file.read(_FIRST_NAME_BYTES)
-    if path.endswith((".pt", ".pth")) or (start.startswith(b"PK") and b"/data.pkl" in start):
+    if path.endswith((".pt", ".pth")) or _has_pickle(path):
         remedy = "`torch.load` it, and write one file by `safetensors.torch.save_file({'q': q, 'k': k, 'v': v}, path)`"
         raise OptionError.of(path, "be a file of NumPy, Zarr or safetensors", "a file of PyTorch", remedy)
 

@@ -91,7 +91,7 @@ def command(args: Arguments) -> int:
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
     if not args.quiet:
-        _warn(plan, [] if args.mask or args.bias else unread)
+        _warn(args, plan, unread)
     counts, outputs = Recorder(most=0), [targets[name] for name in ("out", "lse") if name in targets]
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
@@ -132,9 +132,9 @@ def _check_what_is_written(args: Arguments) -> None:
             raise OptionError.of(option, "be left out with --tasks", file, remedy)
 
 
-def _warn(plan: Plan, unread: list[str]) -> None:
+def _warn(args: Arguments, plan: Plan, unread: list[str]) -> None:
     """Say what is valid, but probably not meant, before a run that may take hours."""
-    ignored = [name for name in unread if "mask" in name or "bias" in name]
+    ignored = [name for name in unread if ("mask" in name and not args.mask) or ("bias" in name and not args.bias)]
     remarks = [f"`{name}` of the archive is not used: give a .npy file as --mask or --bias" for name in ignored]
     for remark in (*hints_of_axes(plan.problem), *remarks):
         print_remark(f"warning: {remark}")
