@@ -66,12 +66,17 @@ def _operands(mask: Deferred, problem: AttentionProblem) -> dict[str, Any]:
         _check_traced(name, x)
     like = mask.make(**mask.arguments | {name: stand_in(x, problem) for name, x in traced.items()})  # checks the rest
     if isinstance(like, Ranges):
-        known = (x.clip(0, S).astype(np.min_scalar_type(S)) for x in like.arrays)
-        bounds = dict(zip(("starts", "stops"), known, strict=True)) | traced
-        return {name: of_rank(name, bounds[name], (*heads, T)) for name in traced | bounds}
+        bounds = {name: x if name in traced else _clipped(x, S) for name, x in mask.arguments.items()}
+        return {name: of_rank(name, x, (*heads, T)) for name, x in bounds.items()}
     if isinstance(like, Blocks):
         return {"layout": of_rank("layout", traced["layout"], (*heads, *like.n_blocks(T, S))), "size": like.size}
     return {name: getattr(like, name) for name in mask.arguments if name not in traced} | traced
+
+
+def _clipped(bound: Any, n_keys: int) -> npt.NDArray[Any]:
+    """Return known starts or stops of `Ranges` in their own shape, and in the smallest dtype."""
+    positions: npt.NDArray[Any] = Ranges(bound, 0).arrays[0].clip(0, n_keys)
+    return positions.astype(np.min_scalar_type(n_keys))
 
 
 def stand_in(x: Array, problem: AttentionProblem) -> npt.NDArray[Any]:
@@ -101,9 +106,9 @@ def with_arrays(rule: Any, arrays: dict[str, Array]) -> Any:
 
 def can_add_axes(rule: Any) -> bool:
     """Whether further leading axes of the arrays that were moved out of a mask would be taken for batch axes."""
-    return not isinstance(rule, Recipe) or (
-        all(map(can_add_axes, rule.parts)) if rule.parts else rule.make in _OF_HEADS
-    )
+    if not isinstance(rule, Recipe):
+        return True
+    return all(map(can_add_axes, rule.parts)) if rule.parts else rule.make in _OF_HEADS
 
 
 def changeable(rule: Any) -> list[Mask]:
