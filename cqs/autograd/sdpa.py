@@ -133,7 +133,7 @@ def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) ->
     if not broadcasts(attn_mask.shape, shape):
         rule, got = f"broadcast to (..., T, S) = {shape}", f"shape {tuple(attn_mask.shape)}"
         raise ShapeError.of("attn_mask", rule, got, "axes of length 1 stand for all, as in `padding[:, None, None]`")
-    if is_causal and attn_mask.dtype == torch.bool:  # `Causal() & attn_mask` would break a compiled graph
+    if is_causal and attn_mask.dtype == torch.bool:  # `torch.vmap` cannot map over `Causal() & attn_mask`
         attn_mask = _of_each_once(lambda x: torch.where(x, 0.0, -torch.inf), attn_mask)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
     return {"mask": mask, "bias": bias, "is_causal": is_causal}
