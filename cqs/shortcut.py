@@ -11,6 +11,8 @@ from functools import lru_cache, wraps
 from math import prod
 from typing import Any, TypeVar, cast
 
+import numpy as np
+
 from cqs.backend.arrays import plain_arithmetic, usual_threads
 from cqs.backend.dlpack import plain_views
 from cqs.backend.threads import borrowing_from
@@ -22,14 +24,18 @@ from cqs.masks.algebra import operands_of
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan
 from cqs.schedule.plan_cache import is_cacheable
+from cqs.scores import ALiBi, Scores, checked_sink_logits
 from cqs.sources.arrays import allocate_out
+from cqs.tiler import add_sinks
 from cqs.types import Array
 
 __all__ = ["forget_shortcuts", "with_shortcut"]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_OPTIONS = frozenset({"mask", "is_causal", "scale", "return_lse", "workers", "memory", "strategy"})  # that may be given
+# Options that may be given: those that are remembered with their values, and those of which only the form is
+_OPTIONS = frozenset({"mask", "is_causal", "scale", "softcap", "return_lse", "workers", "memory", "strategy"})
+_ARRAYS = ("bias", "sink_logits")
 _PLAIN = (type(None), bool, int, float, str)
 _MOST_DEPTH = 8  # of a combination of masks; Python could not hash a chain of hundreds
 _MOST_FLOPS = 10**10  # about a tenth of a second
@@ -53,9 +59,9 @@ def with_shortcut(attention: Function) -> Function:
 
 
 def _is_taken(name: str, x: object, defaults: dict[str, Any]) -> bool:
-    """Whether the shortcut takes an option. Its value must be small, and unable to change."""
+    """Whether the shortcut takes an option. A value that is remembered must be small, and unable to change."""
     if name not in _OPTIONS:
-        return name in defaults and x is defaults[name]
+        return name in _ARRAYS or (name in defaults and x is defaults[name])
     return type(x) in _PLAIN or (isinstance(x, Mask) and _is_shallow(x, _MOST_DEPTH) and is_cacheable(x))
 
 
@@ -67,23 +73,26 @@ def _by_shortcut(
     arrays: tuple[Array, ...], options: dict[str, Any], defaults: dict[str, Any]
 ) -> Array | tuple[Array, Array] | None:
     """Return the result of `cqs.attention`; None if the arrays are not plain, or the plan is not one short call."""
-    viewed = plain_views(arrays)
+    names = [name for name in _ARRAYS if type(options.get(name)) not in (type(None), ALiBi)]
+    viewed = plain_views([*arrays, *[options[name] for name in names]])
     if viewed is None:
         return None
-    (q, k, v), hand_out = viewed
-    known = _plan_of_kind(usual_threads(arrays[0]), *[(x.shape, x.strides, x.dtype) for x in (q, k, v)], **options)
+    views, hand_out = viewed
+    named = dict(zip(["q", "k", "v", *names], views, strict=True))
+    forms = {name: (x.shape, x.strides, x.dtype) for name, x in named.items()}
+    known = _plan_of_kind(usual_threads(arrays[0]), **options | forms)
     if not known:
         given = {name: x for name, x in (defaults | options).items() if name not in ("progress", "on_event")}
         with prepare_call(*arrays, **given) as call:
             known.append(call.plan if _is_one_short_call(call.plan) else None)
     if known[0] is None:
         return None
-    out, lse = _computed(known[0], q, k, v)
+    out, lse = _computed(known[0], **{"softcap": options.get("softcap"), "bias": options.get("bias")} | named)
     return (hand_out(out), hand_out(lse.copy())) if options.get("return_lse") else hand_out(out)
 
 
 @lru_cache(maxsize=16, typed=True)  # 1 must not pass for True
-def _plan_of_kind(*kind: Hashable, **options: Hashable) -> list[Plan | None]:
+def _plan_of_kind(n_threads: int, **arguments: Hashable) -> list[Plan | None]:
     """Return the list that holds the plan for a kind of call. It is empty until such a call has passed all checks."""
     return []
 
@@ -102,18 +111,29 @@ def _is_one_short_call(plan: Plan) -> bool:
     return [Region.of(bundle, problem.mask, None) for bundle in plan.task(0).bundles] == [_whole(problem)]
 
 
-def _whole(problem: AttentionProblem) -> Region:
-    return Region.whole(problem.n_queries, problem.n_keys, problem.mask)
+def _whole(problem: AttentionProblem, scores: Scores | None = None) -> Region:
+    return Region((range(problem.n_queries),), (range(problem.n_keys),), problem.mask, scores=scores)
 
 
-def _computed(plan: Plan, q: Array, k: Array, v: Array) -> tuple[Array, Array]:
+def _computed(
+    plan: Plan,
+    q: Array,
+    k: Array,
+    v: Array,
+    softcap: float | None,
+    bias: Array | ALiBi | None,
+    sink_logits: Array | None = None,
+) -> tuple[Array, Array]:
     """Return the output, in the dtype of q, and the log-sum-exp, which may be a view of a larger array."""
     kernel, problem = KERNELS[plan.setting.kernel], plan.problem
+    region = _whole(problem, Scores.of(problem, q, softcap, bias))
     with plain_arithmetic(), borrowing_from(None):  # this may run inside a task of another call
         partial = attend_per_head(
-            kernel.attend, q, [KeyChunk(k, v)], scale=problem.scale, region=_whole(problem),
+            kernel.attend, q, [KeyChunk(k, v)], scale=problem.scale, region=region,
             threads=plan.setting.threads, block_bytes=plan.grain.block_bytes,
         )  # fmt: skip
+        if sink_logits is not None:
+            add_sinks(np, partial, checked_sink_logits(sink_logits, problem, q))
         if partial.out.dtype == q.dtype:
             return partial.out, partial.lse
         out = allocate_out(problem, q)

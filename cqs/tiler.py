@@ -23,7 +23,7 @@ from cqs.sums import FileSums, MemorySums, OutputSums, Sums, SumsInRuns
 from cqs.types import Array, HeadIndex, Namespace
 from cqs.worker import TaskResult
 
-__all__ = ["Tiler"]
+__all__ = ["Tiler", "add_sinks"]
 
 _BROUGHT_BYTES = 64 << 20  # most bytes of complete rows copied back from a device at a time
 _LEAST_BROUGHT_BYTES = 1 << 20  # small enough to be covered by `Footprint.objects`
@@ -219,7 +219,7 @@ class Tiler:
         if self._sink_logits is not None:
             if isinstance(partial.out, np.ndarray):
                 partial = partial.on_host()  # some engines return read-only arrays
-            _add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
+            add_sinks(self._xp, partial, self._sink_logits[(*((...,) if lead is None else lead), slice(None))])
         if not self._are_sums_in_place:
             place = (*((...,) if lead is None else lead), slice(rows.start, rows.stop))
             for kept, numbers in zip(self._log_sums, (partial.lse, partial.rest), strict=True):
@@ -304,7 +304,7 @@ def _brought_bytes(plan: Plan) -> int:
     return min(max(plan.setting.memory - footprint.total + footprint.kernel, _LEAST_BROUGHT_BYTES), _BROUGHT_BYTES)
 
 
-def _add_sinks(xp: Namespace, partial: Partial, logits: Array) -> None:
+def add_sinks(xp: Namespace, partial: Partial, logits: Array) -> None:
     """Add the sink logits to each softmax, in place; on a CPU to some rows at a time, which saves memory."""
     for rows in [slice(None)] if is_cupy(xp) else partial.row_cuts(SINK_ROWS):
         _add_sinks_at_once(xp, partial.at(..., rows), logits)

@@ -17,9 +17,10 @@ from problems import DTYPES
 
 import cqs
 import cqs.shortcut
-from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, UnknownOptionError
+from cqs.errors import BackendError, BudgetError, DTypeError, OptionError, ShapeError, UnknownOptionError
 from cqs.kernels import KERNELS, numpy_threads
 from cqs.masks import Causal, Documents, KeyLengths, Random, SlidingWindow
+from cqs.scores import ALiBi
 from cqs.testing import assert_exact
 
 X = np.random.default_rng(0).standard_normal((2, 4, 30, 8), dtype=np.float32)
@@ -43,14 +44,20 @@ def without_workers() -> Iterator[None]:
     st.sampled_from([{}, {"scale": 0}, {"scale": 30.0}, {"memory": "3 MiB"}, {"workers": 3}, {"strategy": "tiles"}]),
     st.sampled_from([1.0, np.nan, np.inf]),
     st.booleans(),
+    st.sets(st.sampled_from(["softcap", "bias", "sink_logits"])),
+    st.sampled_from([(), (4,), (2, 1), (2, 4)]),
 )
 def test_results_are_those_of_worker_and_tiler(
-    dtype: np.dtype, mask: Any, lengths: tuple[int, int], options: dict[str, Any], odd: float, has_numba: bool
-) -> None:
+    dtype: np.dtype, mask: Any, lengths: tuple[int, int], options: dict[str, Any], odd: float, has_numba: bool,
+    changes: set[str], lead: tuple[int, ...],
+) -> None:  # fmt: skip
     (T, S), rng = lengths, np.random.default_rng(0)
     q, k, v = (rng.standard_normal(shape).astype(dtype) for shape in ((2, 4, T, 8), (2, 2, S, 8), (2, S, 2, 5)))
     v[0, -1:] = odd
     arrays, options = (q, k, v.swapaxes(1, 2)), options | {"mask": mask if min(T, S) else None, "return_lse": True}
+    bias = rng.standard_normal((*lead, T, S)).astype(dtype) if S % 3 else ALiBi.standard(4, S - T)
+    of_scores = {"softcap": 2.0, "bias": bias, "sink_logits": rng.standard_normal(lead).astype(dtype)}
+    options |= {name: of_scores[name] for name in changes}
     cqs.shortcut.forget_shortcuts()
     with patch.dict("os.environ", {} if has_numba else {"NUMBA_DISABLE_JIT": "1"}), np.errstate(all="raise"):
         due = without_shortcut(*arrays, **options)
@@ -72,12 +79,28 @@ def test_usual_calls_take_it_and_are_checked_once(options: dict[str, Any]) -> No
     assert_exact(results[1], *[X + 1] * 3, mask=options.get("mask"), is_causal="is_causal" in options)
 
 
+@pytest.mark.parametrize("library", ["numpy", "torch"])
+def test_each_layer_has_its_own_cap_bias_and_sink_logits(library: str) -> None:
+    asarray, rng = pytest.importorskip(library).asarray, np.random.default_rng(1)
+    for n in (1, 2):
+        bias, logits = (asarray(rng.standard_normal(shape, np.float32)) for shape in ((4, 30, 30), 4))
+        for options in ({"softcap": n}, {"bias": bias}, {"sink_logits": logits}, {"bias": ALiBi.standard(4, n)}):
+            with without_workers():
+                out = cqs.attention(*[asarray(X)] * 3, **options)
+            assert_exact(out, *[asarray(X)] * 3, **options)
+
+
 @pytest.mark.parametrize(
     ("known", "bad", "error"),
     [
         ({"is_causal": True}, {"is_causal": 1}, OptionError),
         ({"workers": 1}, {"workers": True}, OptionError),
         ({"memory": 1 << 30}, {"memory": 1}, BudgetError),
+        ({"softcap": 1}, {"softcap": True}, OptionError),
+        ({"bias": np.zeros((1, 1))}, {"bias": np.zeros((2, 1))}, ShapeError),
+        ({"sink_logits": np.zeros(4)}, {"sink_logits": np.zeros(4, np.int64)}, DTypeError),
+        ({"sink_logits": np.zeros(4)}, {"sink_logits": ((4,), (8,), np.dtype(float))}, OptionError),
+        ({"bias": ALiBi.standard(4)}, {"sink_logits": ALiBi.standard(4)}, OptionError),
         ({}, {"window": None}, UnknownOptionError),
         ({}, {"progress": 0}, OptionError),
     ],
@@ -118,6 +141,7 @@ def test_a_known_call_lets_no_bad_tensor_pass() -> None:
 def test_no_array_is_kept() -> None:
     x, mask = X.copy(), np.ones((30, 30), bool)
     held = [weakref.ref(a) for a in (x, mask, cqs.attention(x, x, x), cqs.attention(x, x, x, mask=Causal() & mask))]
+    cqs.attention(X, X, X, bias=x[..., :1], sink_logits=x[..., 0, 0], softcap=3.0)
     del x, mask
     gc.collect()
     assert all(ref() is None for ref in held)

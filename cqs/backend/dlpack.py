@@ -242,6 +242,6 @@ def _alias(tensor: Array) -> Array:
 def _numpy_as_tensor(array: Array) -> Array:
     import torch
 
-    if array.dtype.name != "bfloat16":
+    if array.itemsize != 2 or array.dtype.name != "bfloat16":  # NumPy takes long to make the name
         return torch.from_numpy(array)
     return torch.from_numpy(array.view("int16")).view(torch.bfloat16)

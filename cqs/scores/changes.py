@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate, product
 from typing import Any, Self
 
@@ -102,6 +102,8 @@ class Scores:
         if softcap is not None:
             _check_softcap(softcap)
             softcap = min(max(float(softcap), _LEAST_CAP), _MOST_CAP)
+            if bias is None and score_mod is None:
+                return cls._of_cap(softcap)
         if isinstance(bias, ALiBi):
             if len(bias.slopes) != problem.n_heads:
                 rule, got = f"have a slope for each of the {problem.n_heads} heads", f"{len(bias.slopes)}"
@@ -121,6 +123,17 @@ class Scores:
         is_apart = (True, True) if score_mod is None else tells_apart(score_mod, like, problem)
         return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, is_by_pair(score_mod))
 
+    @classmethod
+    @lru_cache(maxsize=16)
+    def _of_cap(cls, softcap: float) -> Self:
+        """Return the same object for the same cap, by which a kernel recognises a call that it has cut before."""
+        return cls(softcap)
+
+    @property
+    def is_only_cap(self) -> bool:
+        """Whether scores are capped and nothing else, so that their heads and positions do not matter."""
+        return self.bias is None and self.score_mod is None
+
     @property
     def lead(self) -> tuple[int, ...]:
         """Shape of the leading axes in which the changes differ, which broadcasts to `(*B, H)`."""
@@ -138,6 +151,8 @@ class Scores:
 
     def at(self, index: tuple[int, ...]) -> "Scores":
         """Return the changes for one batch entry and head, an index into `(*B, H)`."""
+        if self.is_only_cap:
+            return self
         bias, score_mod = self.bias, self.score_mod
         if isinstance(bias, ALiBi):
             bias = ALiBi([bias.slopes[index[-1] if len(bias.slopes) > 1 else 0]], entry(bias.offset, index[:-1]))

@@ -216,7 +216,7 @@ last_cut_of = lru_cache(maxsize=64)(cut_of)  # cached, for calls that are `worth
 def worth_remembering(region: Region, n_queries: int) -> bool:
     """Whether the cut of a call, and what is cached in it, is small."""
     is_small = n_queries <= _MOST_ROWS and prod(region.mask.lead) <= _MOST_ENTRIES
-    return region.scores is None and is_small and _is_simple(region.mask)
+    return (region.scores is None or region.scores.is_only_cap) and is_small and _is_simple(region.mask)
 
 
 def _is_simple(mask: Mask) -> bool:
