@@ -100,7 +100,7 @@ parts = {
 }
 total = reduce(merge, parts.values())
 figure, axes = plt.subplots(1, 2, figsize=(10, 2.6), layout="constrained", sharey=True)
-for ax, query in zip(axes, (3, 8), strict=True):
+for ax, query in zip(axes, np.array([3, 8]) % total.lse.shape[1], strict=True):
     shares = [float(np.exp(part.lse[0, query] - total.lse[0, query])) for part in parts.values()]
     ax.bar([str(i) for i in parts], shares, color="#56B4E9")
     ax.set(title=f"query {query}", xlabel="worker", ylabel="share of the output")
@@ -108,7 +108,7 @@ for ax, query in zip(axes, (3, 8), strict=True):
 
 # %%
 assert set(parts) == {CyclicQuorumSet(plan.workers).owner(0, h) for h in range(plan.workers)}
-assert len(parts) == 6, "for 31 workers"
+assert len(parts) == 6 or plan.workers != 31
 
 # %% [markdown]
 # ## The Tiler
@@ -128,8 +128,8 @@ assert_exact(out, q, k, v)
 
 # %%
 tiler = Tiler(plan, np.empty_like(q))
-tiler.add(results[3])
-for fault in (lambda: tiler.add(results[3]), tiler.result):
+tiler.add(results[-1])
+for fault in (lambda: tiler.add(results[-1]), tiler.result):
     try:
         fault()
     except TileError as error:
@@ -146,7 +146,7 @@ outcomes = {
     reduce(merge, [list(parts.values())[i] for i in rng.permutation(len(parts))]).out.tobytes() for _ in range(200)
 }
 print(f"{len(outcomes)} different outcomes, equal to about 7 digits")
-assert len(outcomes) > 1
+assert len(outcomes) > 1 or len(parts) < 3  # two parts have only one sum
 
 # %% [markdown]
 # This is harmless, but unpleasant: two runs could give different bits, and a bug could hide among such differences. So

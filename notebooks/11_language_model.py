@@ -86,7 +86,7 @@ print(f"{maps.shape[0] * maps.shape[1]} maps, and a loss of {reading.loss:.2f} n
 # %% [markdown]
 # Here are three of them. The first head gives similar weights to all tokens. The second looks at the token before. The
 # third looks at the first token of the text, and at nothing else. (The colours are logarithmic: the faint stripes are
-# weights of about 1 %.)
+# weights of about 1 %. The first token is drawn as wide as a whole bin.)
 
 # %%
 figure, axes = plt.subplots(1, 3, figsize=(13, 3.8), layout="constrained")

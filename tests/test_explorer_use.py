@@ -180,6 +180,13 @@ def test_it_plays_pauses_and_stops_at_the_end(page):
     assert not page.state["isPlaying"]
 
 
+def test_a_link_ends_the_playing(page):
+    page.open("W=133")
+    page.at("play").click()
+    page.wait_for("(location.hash = 'W=91&done=5', explorer.state().W === 91)")
+    assert (page.state["done"], page.state["isPlaying"]) == (5, False)
+
+
 def test_it_plays_calmly_where_less_motion_is_asked_for(page):
     page.emulate(calm=True).open("W=133")
     page.at("play").click()

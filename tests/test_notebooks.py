@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -299,6 +300,19 @@ def by(mask: Mask) -> Any:
         ("check_sinks", 0, "at least one"),
         ("check_copy", lambda tokens: None, "'cat'"),
         ("check_copy", lambda tokens: tokens[tokens.index(tokens[-1]) + 1], "not the first"),
+        ("check_copy", lambda t: max((b for a, b in pairwise(t) if a == t[-1]), default=None), "however often"),
+        ("check_copy", lambda tokens: tokens[99], "IndexError: list index out of range, in `"),
+        ("check_tiles", lambda i: (i, i), "takes or returns something else"),
+        ("check_chat", Sinks(4) & SlidingWindow(31), "joined by `|`"),
+        ("check_moved", 0.25, "less than each row once"),
+        ("check_break_even", 14_405, "Nearly"),
+        ("check_causal_attention", lambda q, k, v, W: None, "returns nothing"),
+        ("check_causal_attention", lambda q, *others: by(Causal())(2 * q, *others), "square root"),
+        (
+            "check_causal_attention",
+            lambda q, k, v, W: (p := np.tril(np.exp(q @ k.T / 2))) @ v / p.sum(1)[:, None],
+            "exp",
+        ),
         ("check_copy", "cat", "wants a function of a list"),
         ("check_lse", 5, "wants a function"),
         ("check_merge", lambda a, b: 5, "wants a function of two pairs"),
@@ -329,6 +343,8 @@ def test_a_wrong_answer_is_explained(checker: str, answer: Any, explained: str) 
         ("check_query", (1.0986, 0)),
         ("check_cover", [0, 1, 4, 6]),
         ("check_cover", {13, 1, 4, 19}),
+        ("check_break_even", 13 * 1108),
+        ("check_merge", lambda a, b: SOLUTIONS["check_merge"](np.float32(a), np.float32(b))),
         ("check_meeting", 2.0),
         ("check_meeting", np.int64(2)),
         ("check_causal_load", 355.0),

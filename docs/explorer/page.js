@@ -276,6 +276,7 @@
       if (timer !== null) stop();
       stepTo(Number(event.target.value));
     });
+    window.addEventListener("hashchange", stop); // a link shows one moment
     document.addEventListener("keydown", (event) => {
       const isTaken = event.target.matches("input, select, canvas, [tabindex]");
       if (isTaken || event.ctrlKey || event.altKey || event.metaKey || event.shiftKey || !(event.key in KEYS)) return;
@@ -310,6 +311,7 @@
     };
     const moves = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], ArrowRight: [0, 1] };
     canvas.addEventListener("keydown", (event) => {
+      if (event.ctrlKey || event.altKey || event.metaKey) return; // such as the browser's Back
       if (event.key === "Enter" || event.key === " ") chooseOwner();
       else if (event.key === "Escape") point(null);
       else if (event.key in moves) {

@@ -60,6 +60,9 @@ def check_copy(predict: Callable[[Sequence[str]], str | None]) -> str | None:
         "the cat sat on the": ("cat", "the token after the earlier `the`"),
         "a b a c a": ("c", "the last earlier `a` counts, and not the first"),
         "one two three": (None, "`three` has not occurred before"),
+        "x a c a c a b a": ("b", "the last earlier `a` counts, however often another token has followed it"),
+        "a b a c": (None, "only the last token counts, and `c` has not occurred before"),
+        "then came the": (None, "`then` is another token than `the`"),
         "no no": ("no", "after the first `no` comes a `no`"),
         "tick": (None, "there is nothing before it"),
     }

@@ -63,9 +63,9 @@ def check_chat(mask: Mask) -> str | None:
             return f"{subject}: it comes later. A part of your mask looks ahead; `& Causal()` ends that."
         return f"{subject}: it is {back}."
     if column < _FIRST:
-        return (
-            f"Query {row} must see key {column}, one of the first {_FIRST}. Is `Sinks` joined by `|`, and not by `&`?"
-        )
+        return f"Query {row} must see key {column}, one of the first {_FIRST}."
+    if not mask.visible(q, k[_FIRST:]).any():
+        return f"No query sees more than the first {_FIRST} keys. Is `Sinks` joined by `|`, and not by `&`?"
     return f"Query {row} must see key {column}: it is {back}."
 
 
@@ -85,6 +85,8 @@ def check_causal_attention(attention: Callable[[Floats, Floats, Floats, int], Fl
                 f"With {W} workers it raised KeyError: {error}. Are there queries for which no tile was computed? Each "
                 "group sees at least itself: its tile on the diagonal."
             )
+        if out is None:
+            return "Your function returns nothing: end it with `return`."
         if np.shape(out) != v.shape:
             return f"For 30 tokens with values of width 4 it returned an array of shape {np.shape(out)}."
         groups = Documents([(g + 1) * 30 // W - g * 30 // W for g in range(W)])
@@ -103,8 +105,17 @@ def check_causal_attention(attention: Callable[[Floats, Floats, Floats, int], Fl
             is_right = np.isclose(out, wrong_output, atol=1e-5)
             if is_right.any() and (is_right | np.isnan(out)).all():  # NaN in rows that see nothing
                 return f"With {W} workers: {mistake}"
+        if np.allclose(out, _causal(q, k, v, scale=1), atol=1e-5):
+            return "The scores are not divided by the square root of the width."
         if np.isnan(out).any():
             return f"With {W} workers there are NaN. Did a query attend to no key at all? Leave such tiles out."
         row = int(np.argwhere(~np.isclose(out, expected, atol=1e-5).all(axis=1))[0, 0])
         return f"With {W} workers query {row} is the first that is wrong. It sees the keys 0 to {row}."
-    return None
+    with np.errstate(all="ignore"):
+        if np.allclose(attention(500 * q, k.copy(), v.copy(), 7), _causal(500 * q, k, v), atol=1e-3):
+            return None
+    return "It fails for scores around 1000. Hide keys by -inf, and subtract the largest visible score before `exp`."
+
+
+def _causal(q: Floats, k: Floats, v: Floats, scale: float | None = None) -> Floats:
+    return cqs.attention(q[None], k[None], v[None], is_causal=True, scale=scale)[0]

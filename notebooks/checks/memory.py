@@ -34,6 +34,8 @@ def check_moved(gib: float) -> str | None:
         return None
     if abs(gib - _MOVED * 2**30 / 1e9) < 0.01:
         return "That is in GB, of 10^9 bytes. The question is about GiB, of 2^30."
+    if gib < 1:
+        return "That is less than each row once: queries, keys, values and outputs have 0.25 GiB each."
     passes = f"{gib:g} GiB would be {2 * gib - 1:.4g} passes of 0.5 GiB, besides 0.5 GiB of queries and outputs"
     return f"{passes}. How many queries, with their sums, fit into 32 MiB?"
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterable
 
+import numpy as np
+
 from checks.forms import function, whole_number
 from checks.verdict import exercise
 from cqs import CyclicQuorumSet
@@ -23,7 +25,7 @@ def check_tiles(tiles: Callable[[int], Iterable[tuple[int, int]]]) -> str | None
         owned, groups = tiles(i), _QUORUMS.quorum(i)
         if owned is None:
             return "Your function returns nothing: end it with `return`."
-        for g, h in owned:
+        for g, h in (np.asarray([*tile]).tolist() for tile in owned):  # equal tensors would be different keys
             if not (0 <= g < 7 and 0 <= h < 7):
                 return f"Worker {i} gets the tile ({g}, {h}). Groups are numbered 0 to 6: go on at 0 after 6."
             if g not in groups or h not in groups:

@@ -1,7 +1,9 @@
 """Verdicts on answers, and the decorator that makes a checker."""
 
 import functools
+import linecache
 import textwrap
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -46,10 +48,20 @@ def exercise(hint: str, right: str, form: Form) -> Callable[[Callable[..., str |
             except WrongFormError as wrong:
                 fault = f"The exercise wants {form.wants}, {wrong}."
             except Exception as error:  # an answer may raise anything
-                reason = str(error).removesuffix(".")
-                fault = f"The exercise wants {form.wants}. Yours raised {type(error).__name__}: {reason}."
+                fault = f"The exercise wants {form.wants}. {_explained(error, answer)}"
             return Verdict(True, f"Right. {right}") if fault is None else Verdict(False, f"Not yet. {fault}")
 
         return check
 
     return decorate
+
+
+def _explained(error: Exception, answer: tuple[Any, ...]) -> str:
+    """Say in which line of an answer an error was raised, or that it was raised outside of it."""
+    reason = f"{type(error).__name__}: {str(error).removesuffix('.')}"
+    codes = [part.__code__ for part in answer if hasattr(part, "__code__")]
+    for frame, number in traceback.walk_tb(error.__traceback__):
+        if frame.f_code in codes:
+            line = linecache.getline(frame.f_code.co_filename, number).strip()
+            return f"Yours raised {reason}, in `{line}`." if line else f"Yours raised {reason}."
+    return f"Yours takes or returns something else ({reason})." if codes else f"Yours raised {reason}."
