@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from cqs.errors import OptionError, OutputError, SourceError
+from cqs.sources.permissions import copy_permissions
 
 __all__ = [
     "Stamp",
@@ -153,6 +154,8 @@ def output_path(name: str, path: str | os.PathLike[str], suffixes: Sequence[str]
     if target.suffix != ".zarr" and exists and not target.is_file():
         kind = "a directory" if target.is_dir() else "neither a file nor a directory"
         raise OptionError.of(name, "be a regular file", f"{text}, which is {kind}", "write to another file")
+    if exists and not os.access(target, os.W_OK):  # which a rename would ignore
+        raise OptionError.of(name, "not be write-protected", text, "write to another file, or remove this one")
     return target
 
 
@@ -192,8 +195,7 @@ def hold(target: Path, is_directory: bool = False) -> int:
     if descriptor is None:
         remedy = "wait for it, or choose another `out`"
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
-    with suppress(OSError):  # what replaces a private file is private; not every file system has permissions
-        os.chmod(unfinished_of(target), target.stat().st_mode & 0o777 | (0o700 if is_directory else 0o600))
+    copy_permissions(target, unfinished_of(target))
     return descriptor
 
 
