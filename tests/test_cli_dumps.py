@@ -2,16 +2,19 @@
 
 import json
 import os
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from allocations import traced
 from command_line import Run, assert_refused
 from ml_dtypes import bfloat16
 from safetensors import numpy as safetensors
 
 import cqs
+from cqs.cli.files import read_archive
 from cqs.testing import assert_exact
 
 NAMES = "q", "k", "v", "out"
@@ -172,3 +175,99 @@ def test_arrays_that_are_not_checked_are_named(cli: Run, tmp_path: Path) -> None
     assert "not checked dout, dQ" in " ".join(cli("verify dump.npz --causal")[1].split())
     np.save(tmp_path / "lse.npy", arrays["lse"])
     assert_refused(cli("verify dump.npz --causal --lse lse.npy"), "`--lse`", "has an lse")
+
+
+@pytest.mark.parametrize("options", ["", "--workers 7 --job j", "--memory 2MiB", "--strategy tiles --workers 9"])
+@pytest.mark.parametrize(("batch", "dtype"), [((), np.float16), ((3,), bfloat16), ((2, 2), np.float64)])
+def test_a_run_with_tokens_first_writes_them_first(cli: Run, batch: tuple[int, ...], dtype: Any, options: str) -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = (rng.standard_normal((*batch, 200, *sizes)).astype(dtype) for sizes in ((4, 16), (2, 16), (2, 24)))
+    np.savez("x.npz", q=q, k=k, v=v)
+    common = f"x.npz --tokens-first --causal --json {options}"
+    planned = json.loads(cli(f"plan {common} --lse")[1])
+    report, out = json.loads(cli(f"run {common} -o out.npy --lse lse.npy")[1]), np.load("out.npy")
+    assert report["plan"].items() <= planned.items()
+    assert tuple(report["shape"]) == out.shape == (*batch, 200, 4, 24)
+    assert_exact(*(x.swapaxes(-3, -2) for x in (out, q, k, v)), is_causal=True, lse=np.load("lse.npy"))
+
+
+def test_tokens_first_refuses_what_it_cannot_swap_and_leaves_nothing(cli: Run, tmp_path: Path) -> None:
+    arrays = dumped(np.float32, tokens_first=True)
+    save(tmp_path / "x.npz", arrays | {"out": arrays["out"].reshape(2, 150, 16)})
+    assert_refused(cli("verify x.npz --tokens-first"), "4 axes", "(2, 150, 16)")
+    assert_refused(cli("run x.npz --tokens-first -o out.zarr"), "end in .npy")
+    assert cli("run x.npz --tokens-first --job j --tasks 0")[0] == 0
+    save(tmp_path / "y.npz", arrays | {"q": arrays["k"]})
+    assert_refused(cli("run y.npz --tokens-first --job j -o out.npy"), "another `q`")
+    assert not list(tmp_path.glob("out*"))
+
+
+@pytest.mark.parametrize(("dtype", "order"), [(np.float32, "C"), (np.float64, "F"), (bfloat16, "C")])
+def test_large_arrays_of_an_npz_are_not_loaded(tmp_path: Path, dtype: Any, order: Any) -> None:
+    k = np.random.default_rng(0).standard_normal((2, 20_000, 64)).astype(dtype, order=order)
+    arrays = {"q": k[:, :3], "k": k, "v": -k}
+    save(tmp_path / "x.npz", arrays)
+    with traced():
+        read, _ = read_archive(str(tmp_path / "x.npz"), "qkv")
+        assert tracemalloc.get_traced_memory()[1] < 3 << 20
+    for name, x in arrays.items():
+        assert (read[name].shape, read[name].dtype, read[name].tobytes()) == (x.shape, x.dtype, x.tobytes())
+
+
+def test_a_large_npz_keeps_its_checksum_and_a_compressed_one_says_that_it_is_loaded(cli: Run) -> None:
+    k = np.ones((1, 8192, 64), np.float32)
+    for name, write in (("plain", np.savez), ("packed", np.savez_compressed)):
+        write(name, q=k[:, :3], k=k, v=k)
+        code, _, err = cli(f"run {name}.npz -o {name}.npy --memory 2MiB")
+        assert (code, "loaded beside --memory" in err) == (0, name == "packed")
+    rotten = bytearray(Path("plain.npz").read_bytes())
+    rotten[1 << 20] ^= 1
+    Path("rotten.npz").write_bytes(rotten)
+    assert_refused(cli("run rotten.npz -o out.npy"), "CRC")
+
+
+def with_gradients(dtype: Any) -> dict[str, np.ndarray]:
+    arrays = dumped(dtype)
+    gradients = cqs.attention_backward(arrays["v"], *arrays.values(), is_causal=True)
+    return arrays | dict(zip(("dq", "dk", "dv"), gradients, strict=True)) | {"dout": arrays["v"]}
+
+
+@pytest.mark.parametrize("number", [np.nan, np.inf])
+@pytest.mark.parametrize("name", ["out", "lse", "dq", "dk", "dv"])
+def test_one_row_that_is_not_finite_is_found_however_few_are_drawn(cli: Run, name: str, number: float) -> None:
+    arrays = with_gradients(bfloat16)
+    arrays[name][1, 0, 77] = number
+    np.savez("x.npz", **arrays)
+    code, text, err = cli("verify x.npz --causal --rows 2 --json")
+    found = json.loads(text)
+    assert (code, found.get(name, found)["n_broken"]) == (1, arrays[name][1, 0, 77].size)
+    assert "the first at (1, 0, 77" in err
+
+
+@pytest.mark.parametrize(
+    ("name", "factor", "hint"),
+    [("dq", 1, "dq seems to be rounded"), ("dv", 1.0001, "rounds its weights"), ("out", 1.0001, "rounds its weights")],
+)
+def test_wide_results_of_a_narrow_kernel_get_a_hint(cli: Run, name: str, factor: float, hint: str) -> None:
+    arrays = with_gradients(bfloat16)
+    np.savez("x.npz", **arrays | {name: arrays[name].astype(np.float32) * factor})
+    assert hint in cli("verify x.npz --causal --json")[2]
+
+
+def test_gradients_are_not_simply_blamed_for_a_row_that_was_not_checked(cli: Run) -> None:
+    arrays = with_gradients(np.float32)
+    arrays["lse"][1, 0, 77] -= 3
+    np.savez("x.npz", **arrays)
+    assert "check all rows" in cli("verify x.npz --causal --rows 2 --json")[2]
+    assert "This is about the log-sum-exp" in cli("verify x.npz --causal --rows all --json")[2]
+
+
+def test_queries_that_are_aligned_with_the_last_keys_get_hints(cli: Run) -> None:
+    q = dumped(np.float32)["q"]
+    k = q[:, :, :100]
+    out, lse = cqs.attention(q, k, k, mask=cqs.masks.Causal(-50), return_lse=True)
+    np.savez("x.npz", q=q, k=k, v=k, out=out, lse=np.where(lse == -np.inf, np.inf, lse))
+    assert "the offset is -50" in cli("verify x.npz --causal --json")[2]
+    assert "some kernels write +inf" in cli("verify x.npz --causal --offset -50 --json")[2]
+    assert "the offset is -50" in cli("run x.npz -o a.npy --causal")[2]
+    assert "offset" not in cli("run x.npz -o b.npy --causal --offset 0")[2]

@@ -69,3 +69,24 @@ def test_exit_codes_hold_if_a_stream_cannot_be_written(tmp_path: Path, command: 
     done = subprocess.run(["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == code
     assert "cqs:" not in done.stdout
+
+
+def test_options_that_an_archive_seems_to_hold_are_named(cli: Run) -> None:
+    np.savez("x.npz", q=X, k=X, v=X, cu_seqlens=[0, 200], softmax_scale=0.1, Causal=True, step=3)
+    err = cli("run x.npz -o out.npy --scale 0.1")[2]
+    assert [line.split()[-1] for line in err.splitlines() if "warning" in line] == ["--documents", "--causal"]
+
+
+def test_a_check_of_nothing_but_nan_says_so(cli: Run) -> None:
+    np.savez("x.npz", q=X * np.nan, k=X, v=X, out=X * np.nan)
+    assert "warning: all outputs that were checked are 0, NaN" in cli("verify x.npz")[2]
+
+
+def test_bits_of_bfloat16_are_not_simply_to_be_converted(cli: Run) -> None:
+    np.save("x.npy", X.astype(ml_dtypes.bfloat16).view(np.uint16))
+    assert_refused(cli("run x.npy x.npy x.npy -o out.npy"), "`view` it as bfloat16")
+
+
+def test_a_job_may_not_take_the_name_of_the_unfinished_output(cli: Run) -> None:
+    np.savez("x.npz", q=X, k=X, v=X)
+    assert_refused(cli("run x.npz -o out.npy --job out.npy.unfinished"), "directory of its own")

@@ -141,7 +141,7 @@ def test_a_broken_row_that_is_not_drawn_does_not_excuse_broken_gradients(name: s
     del arrays["gradients"]
     arrays[name][0, 123] = value
     found = verify_gradients(cqs.attention_backward(**arrays), **arrays, n_rows=2)
-    assert found.out
+    assert found.out.passed == np.isfinite(value)  # only NaN and infinity are searched for
     assert found.dk.n_broken > 0
     zeros = [np.zeros_like(arrays[x]) for x in "qkv"]
     assert not verify_gradients(zeros, **arrays, n_rows=2).dk

@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
+from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
@@ -68,7 +69,7 @@ def read_archive(
 ) -> tuple[dict[str, npt.NDArray[Any]], list[str]]:
     """Return arrays of an archive by their names, in the order given, and the names of all its arrays.
 
-    An .npz is loaded, and a .safetensors file is mapped.
+    They are mapped into memory, except that compressed ones are loaded.
     """
     if os.path.isdir(path) or not _is_archive(path):
         rule = f"be an .npz archive or a .safetensors file with {_listed(needed)}, if it is the only input"
@@ -83,8 +84,7 @@ def read_archive(
 
 def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, npt.NDArray[Any]]]:
     try:
-        with open(path, "rb") as file, np.load(file, allow_pickle=False) as archive:
-            names, arrays = archive.files, {name: archive[name] for name in wanted if name in archive.files}
+        names, arrays = read_npz(path, wanted)
     except _UNREADABLE as error:
         raise _unreadable(path, "a complete .npz archive of numbers", error) from None
     return names, {name: _as_saved(x) for name, x in arrays.items()}
@@ -177,7 +177,7 @@ def _has_pickle(path: str) -> bool:
 
 def _refuse_pickles(path: str) -> None:
     if path.endswith((".pt", ".pth")) or _has_pickle(path):
-        remedy = "`torch.load` it, and write one file by `safetensors.torch.save_file({'q': q, 'k': k, 'v': v}, path)`"
+        remedy = "`torch.load` it, and give `{'q': q.contiguous().clone(), ...}` to `safetensors.torch.save_file`"
         raise OptionError.of(path, "be a file of NumPy, Zarr or safetensors", "a file of PyTorch", remedy)
 
 

@@ -14,6 +14,7 @@ from cqs.cli.measure import measured_rates
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, rate, whole
 from cqs.cli.summary import plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_columns, print_json, print_table, print_text
+from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.schedule import Plan, Rates, Setting
 from cqs.sources import NOWHERE, ShapeInput
@@ -61,7 +62,7 @@ def add_parser(parsers: Parsers) -> None:
     speed.add_argument("--bandwidth", metavar="BYTES/S", help="of reading and writing, such as 2GB")
     speed.add_argument("--measure", action="store_true", help="measure both here, in a second")
     add_choices(parser)
-    add_common(parser, "json")
+    add_common(parser, "tokens-first", "json")
     parser.set_defaults(command=command)
 
 
@@ -99,8 +100,11 @@ def _inputs(args: Arguments) -> Sequence[Any]:
     if not args.files and missing:
         raise OptionError(f"give files, or --tokens, --heads and --dim; missing: {', '.join(missing)}")
     refuse_missing(args.files)
+    if args.files:
+        inputs = inputs_of(args.files)[0]
+        return heads_first("qkv", inputs) if args.tokens_first else inputs
     dtype = "float32" if args.dtype is None else args.dtype
-    return inputs_of(args.files)[0] if args.files else [ShapeInput(x, dtype, _is_run(args)) for x in _shapes(args)]
+    return [ShapeInput(x, dtype, _is_run(args)) for x in _shapes(args)]
 
 
 def _options(args: Arguments) -> dict[str, Any]:

@@ -19,18 +19,18 @@ from cqs.cli.interrupts import ending_at_once
 from cqs.cli.job import progress_of
 from cqs.cli.loading import load_kernel
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, tasks
-from cqs.cli.safetensors import is_safetensors
 from cqs.cli.streams import print_remark
 from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
+from cqs.cli.tokens_first import heads_first, output_by_tokens
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
 from cqs.jobs.directory import MANIFEST
-from cqs.oracle.hints import hints_of_axes
+from cqs.oracle.hints import hints_of_alignment, hints_of_axes
 from cqs.progress import run_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE, NpyOutput
-from cqs.sources.files import size_of
+from cqs.sources.files import size_of, unfinished_of
 from cqs.sources.opening import file_dtype
 from cqs.sources.overlap import is_in
 from cqs.trace import Counters, Recorder, TraceFile
@@ -39,15 +39,18 @@ from cqs.units import format_bytes, format_count, format_seconds, plural
 __all__ = ["add_parser", "command"]
 
 _USAGE = "[options] (Q K V | INPUTS.npz) (-o OUT | --job DIR --tasks TASKS)"
+# Words in the name of an array of an archive, and the option that it was probably meant for
+_MEANT = {"mask": "mask", "bias": "bias", "scale": "scale", "causal": "causal", "window": "window", "seq": "documents"}
 _EPILOG = """\
 Arrays are (..., heads, tokens, width), of bfloat16, float16, float32 or
 float64; keys may have fewer heads than queries. Inputs are .npy files or Zarr
-arrays, of which only what a task needs is read; or one .npz, which is loaded,
-or one .safetensors file, which is mapped into memory. Only its arrays q, k and
-v are read: give a mask or a bias by its option. The output, .npy or .zarr,
-appears under its name only when it is complete: until then, and after Ctrl-C,
-it is OUT.unfinished, which is of no use and may be deleted. It has the dtype
-of the inputs, but float32 for bfloat16, which these files cannot hold.
+arrays, of which only what a task needs is read; or one .npz or .safetensors
+file, which is mapped into memory, or loaded if it is compressed. Only its
+arrays q, k and v are read: give a mask or a bias by its option. The output,
+.npy or .zarr, appears under its name only when it is complete: until then, and
+after Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted. It
+has the layout and dtype of the inputs, but float32 for bfloat16, which these
+files cannot hold.
 With --job the same command resumes where it was interrupted; with --tasks as
 well it computes only those, as one of several machines, and writes no output:
 that does the run without --tasks. `cqs job DIR` says how far a job has come.
@@ -76,7 +79,7 @@ def add_parser(parsers: Parsers) -> None:
     )
     parser.add_argument("--force", action="store_true", help="replace outputs that exist")
     parser.add_argument("-q", "--quiet", action="store_true", help="print nothing but errors")
-    add_common(parser, "json")
+    add_common(parser, "tokens-first", "json")
     add_choices(parser)
     parser.set_defaults(command=command)
 
@@ -86,16 +89,19 @@ def command(args: Arguments) -> int:
     _check_what_is_written(args)
     refuse_missing(args.files)
     targets = _targets(args)
-    mapped = MappedFiles([args.mask, args.bias, *(x for x in args.files if len(args.files) == 3 or is_safetensors(x))])
+    mapped = MappedFiles([args.mask, args.bias, *args.files])
     inputs, unread = inputs_of(args.files)
+    inputs = heads_first("qkv", inputs) if args.tokens_first else inputs
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
     if not args.quiet:
-        _warn(args, plan, unread)
+        _warn(args, plan, inputs, unread)
     counts, outputs = Recorder(most=0), [targets[name] for name in ("out", "lse") if name in targets]
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
         trace = files.enter_context(_trace_file(targets["trace"])) if "trace" in targets else None
+        if args.tokens_first and "out" in targets:
+            options["out"] = files.enter_context(output_by_tokens(targets["out"], plan.problem))
 
         def tell(event: Event) -> None:
             if isinstance(event, TaskDone):  # before its result is saved or merged
@@ -132,11 +138,17 @@ def _check_what_is_written(args: Arguments) -> None:
             raise OptionError.of(option, "be left out with --tasks", file, remedy)
 
 
-def _warn(args: Arguments, plan: Plan, unread: list[str]) -> None:
+def _warn(args: Arguments, plan: Plan, inputs: tuple[FileInput, ...], unread: list[str]) -> None:
     """Say what is valid, but probably not meant, before a run that may take hours."""
-    ignored = [name for name in unread if ("mask" in name and not args.mask) or ("bias" in name and not args.bias)]
-    remarks = [f"`{name}` of the archive is not used: give a .npy file as --mask or --bias" for name in ignored]
-    for remark in (*hints_of_axes(plan.problem), *remarks):
+    remarks = hints_of_axes(plan.problem) + (hints_of_alignment(plan.problem) if args.offset is None else [])
+    for name in unread:
+        options = [option for word, option in _MEANT.items() if word in name.lower()]
+        if options and not any(getattr(args, option) for option in options):
+            remarks.append(f"`{name}` of the archive is not used: see --{options[0]}")
+    n_bytes = sum(x.nbytes for x in inputs if isinstance(x, np.ndarray) and x.flags.writeable)  # maps are read-only
+    if plan.setting.memory is not None and n_bytes > plan.setting.memory:
+        remarks.append(f"{format_bytes(n_bytes)} of the archive are loaded beside --memory; .npy files would not be")
+    for remark in remarks:
         print_remark(f"warning: {remark}")
 
 
@@ -157,7 +169,7 @@ def _options(args: Arguments, inputs: tuple[FileInput, ...]) -> dict[str, Any]:
 
 
 def _targets(args: Arguments) -> dict[str, Path]:
-    kinds = {"out": (".npy", ".zarr"), "lse": (".npy",), "trace": (".json",)}
+    kinds = {"out": (".npy",) if args.tokens_first else (".npy", ".zarr"), "lse": (".npy",), "trace": (".json",)}
     input_paths = [*args.files, *filter(None, (args.mask, args.bias, args.documents, args.sink_logits))]
     job = None if args.job is None else Path(args.job)
     is_begun = job is not None and os.path.isfile(job / MANIFEST)
@@ -169,7 +181,7 @@ def _targets(args: Arguments) -> dict[str, Path]:
             target = check_output(option, destination, input_paths, args.force or is_resumed, allowed)
             if any(is_in(target, other) or is_in(other, target) for other in targets.values()):
                 raise OptionError.of(option, "be another file than -o", destination, "write to another file")
-            if job is not None and (is_in(target, job) or is_in(job, target)):
+            if job is not None and any(is_in(x, job) or is_in(job, x) for x in (target, unfinished_of(target))):
                 raise OptionError.of(
                     option, "not be in --job, nor hold it", destination, "give the job a directory of its own"
                 )
@@ -225,7 +237,8 @@ def _print(args: Arguments, plan: Plan, targets: dict[str, Path], seconds: float
     flops = p.flops(p.n_pairs) * counters.n_tasks // max(len(plan), 1)  # excludes tasks whose results were kept before
     progress = None if args.job is None else progress_of(args.job)
     if args.json:
-        output: dict[str, Any] = {"out": args.out, "lse": args.lse, "shape": p.out_shape, "dtype": file_dtype(p)}
+        shape = (*p.batch, p.n_queries, p.n_heads, p.value_width) if args.tokens_first else p.out_shape
+        output: dict[str, Any] = {"out": args.out, "lse": args.lse, "shape": shape, "dtype": file_dtype(p)}
         speed = {"seconds": seconds, "flop": flops, "flop_per_second": flops / seconds}
         of_job = {} if progress is None else {"job": asdict(progress)}
         print_json({**output, **speed, **of_job, "counters": asdict(counters), "plan": plan_json(plan, summary)})

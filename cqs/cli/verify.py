@@ -14,11 +14,12 @@ import numpy as np
 
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
-from cqs.cli.files import FileInput, input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
+from cqs.cli.files import input_of, inputs_of, read_archive, read_array, refuse_missing, refuse_unfinished
 from cqs.cli.job import opened_job
 from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_of, path, whole
 from cqs.cli.streams import print_remark
 from cqs.cli.terminal import print_json, print_table, print_verdict
+from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.kernels import KERNELS
 from cqs.oracle.hints import hints_of_axes
@@ -37,8 +38,9 @@ _GRADIENTS = "dq", "dk", "dv"
 _EPILOG = """\
 Some rows of every head are computed again in float64, straight from the files
 and a little at a time, whatever wrote the output: the first, the last, those on
-both sides of the borders of groups and around the edges of masks, and random
-ones. Give the masks, scores and other options that it was computed with.
+both sides of the borders of groups and around the edges of masks, those with
+NaN or infinity, and random ones. Give the masks, scores and other options that
+it was computed with.
 The largest error may be twice that of the plain softmax formula in the inputs'
 precision, and 8 units in the last place more, in all, and of each number as a
 share of the values that it is made of. 16-bit outputs are also compared with
@@ -47,7 +49,7 @@ what rounding can do. Exit code 1: the result is not exact.
 A DUMP is one .safetensors file or .npz with the arrays q, k, v and out, and
 perhaps lse, which is then checked as well. So are dq, dk and dv, which need
 dout and lse. Keep the dtypes of the kernel. Of INPUTS.npz, only q, k and v are
-read.
+read. A compressed .npz is loaded into memory.
 
 examples:
   cqs verify q.npy k.npy v.npy out.npy --causal
@@ -67,11 +69,8 @@ def add_parser(parsers: Parsers) -> None:
         "--rows", type=_rows, default=64, metavar="N", help="random rows of each head (default 64), or all"
     )
     parser.add_argument("--lse", type=path, metavar="LSE.npy", help="log-sum-exp of each query, to check as well")
-    parser.add_argument(
-        "--tokens-first", action="store_true", help="arrays are (..., tokens, heads, width), but for lse"
-    )
     parser.add_argument("--seed", type=whole, default=0, metavar="N", help="which rows are drawn (default 0)")
-    add_common(parser, "json")
+    add_common(parser, "tokens-first", "json")
     of_run = parser.add_argument_group("options of the run, which only tell where its borders were")
     of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes about 130 MiB at most")
     add_common(of_run, "workers", "strategy", "kernel", "threads")
@@ -92,6 +91,10 @@ def command(args: Arguments) -> int:
     passed, in_words = all((of_out, *gradients.values())), verdict(of_out, **gradients)
     for hint in hints_of_axes(plan.problem) if passed else ():  # a run with the same mistake passes
         print_remark(f"warning: {hint}")
+    if passed and of_out.n_rows and of_out.ulps is None:
+        print_remark(
+            "warning: all outputs that were checked are 0, NaN or infinite, as these inputs and masks make them"
+        )
     if args.json:
         of_gradients = {name: verification_json(found) for name, found in gradients.items()}
         totals = {"passed": passed, "n_rows_in_all": n_rows, "not_checked": unused, "seconds": seconds}
@@ -143,16 +146,10 @@ def _arrays(args: Arguments) -> tuple[dict[str, Any], list[str]]:
     elif missing := [name for name in (*_GRADIENTS, "dout", "lse") if name not in arrays]:
         rule, got = "hold dq, dk, dv, dout and lse if it holds a gradient", f"no {', '.join(missing)}"
         raise OptionError.of(output, rule, got, "add what is missing, or leave the gradients out")
-    arrays = {name: _heads_first(name, x) if args.tokens_first and name != "lse" else x for name, x in arrays.items()}
+    if args.tokens_first:
+        swapped = [name for name in arrays if name != "lse"]
+        arrays.update(zip(swapped, heads_first(swapped, [arrays[name] for name in swapped]), strict=True))
     return arrays, [name for name in dumped if paths or name not in arrays]
-
-
-def _heads_first(name: str, x: FileInput) -> FileInput:
-    """Return a view of an array or a .npy file, with the axes of tokens and heads swapped."""
-    if isinstance(x, str) and os.path.isdir(x):
-        raise OptionError.of("--tokens-first", "not be given with Zarr arrays", x, "save them as .npy files")
-    array = read_array(name, x) if isinstance(x, str) else x
-    return array.swapaxes(-3, -2) if array.ndim > 2 else array  # others are refused later
 
 
 def _rows(text: str) -> int | None:
@@ -214,14 +211,19 @@ def _described(measure: Deviation, ulps: str = "") -> str:
 
 def verdict(verification: Verification, **gradients: Verification) -> str:
     """Return the result of a verification of an output, and perhaps of gradients, in words."""
+    failed = {name: found for name, found in gradients.items() if not found.passed}
+    if verification.passed and not failed:
+        return "Passed: as exact as the plain formula."
+    hints = verification.hints
     if verification.passed:
-        faults = "; ".join(f"{name}: {_fault(found)}" for name, found in gradients.items() if not found.passed)
-        return f"FAILED: {faults}. The output is exact." if faults else "Passed: as exact as the plain formula."
-    if verification.lse is not None and replace(verification, lse=None).passed:
+        fault = "; ".join(f"{name}: {_fault(found)}" for name, found in failed.items())
+        fault += ". The output is exact in the rows that were checked"
+        hints = tuple(dict.fromkeys(hint for found in failed.values() for hint in found.hints))
+    elif verification.lse is not None and replace(verification, lse=None).passed:
         fault = f"{_fault(verification.lse)}. This is about the log-sum-exp; the output is exact"
     else:
         fault = f"{_fault(verification)}; this is not the attention of these inputs, masks and scores"
-    return f"FAILED: {fault}." + "".join(f" Hint: {hint}." for hint in verification.hints)
+    return f"FAILED: {fault}." + "".join(f" Hint: {hint}." for hint in hints)
 
 
 def _fault(verification: Verification) -> str:

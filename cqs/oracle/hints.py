@@ -4,11 +4,12 @@ from math import isclose, log
 
 import numpy as np
 
+from cqs.masks import Causal
 from cqs.oracle.judging import Judgement
 from cqs.problem import AttentionProblem
 from cqs.types import Floats
 
-__all__ = ["hints_of_axes", "hints_of_lse", "hints_of_out"]
+__all__ = ["hints_of_alignment", "hints_of_axes", "hints_of_dtype", "hints_of_lse", "hints_of_out"]
 
 _MANY_HEADS = 128  # more than models have
 _ENOUGH = 16  # distinct numbers, which do not all fit in 16 bits by chance
@@ -22,19 +23,35 @@ def hints_of_axes(problem: AttentionProblem) -> list[str]:
     return [f"there are {sizes}: axes must be (..., heads, tokens, width), and perhaps two are swapped"]
 
 
+def hints_of_alignment(problem: AttentionProblem) -> list[str]:
+    """Return a hint if a causal mask begins at the top left, where other libraries may align the bottom right."""
+    offset = problem.n_keys - problem.n_queries
+    if offset == 0 or not isinstance(problem.mask, Causal) or problem.mask.offset != 0:
+        return []
+    return [
+        f"query 0 sees only key 0: if the queries are the last tokens, as in FlashAttention, the offset is {offset}"
+    ]
+
+
 def hints_of_out(problem: AttentionProblem, some_rows: Floats) -> list[str]:
     """Return what may explain why an output is wrong, given some of its rows."""
-    hints = hints_of_axes(problem)
-    narrower = _narrower_dtype(some_rows)
-    if narrower is not None:
-        hints.append(f"the output seems to be rounded to {narrower}: if so, give it and the inputs in that dtype")
-    return hints
+    return hints_of_axes(problem) + hints_of_alignment(problem) + hints_of_dtype(problem, "the output", some_rows)
+
+
+def hints_of_dtype(problem: AttentionProblem, name: str, some_rows: Floats) -> list[str]:
+    """Return a hint if a result may have been computed with fewer digits than its dtype has."""
+    if (narrower := _narrower_dtype(some_rows)) is not None:
+        return [f"{name} seems to be rounded to {narrower}: if so, give it and the inputs in that dtype"]
+    hint = f"if the kernel rounds its weights to {problem.dtype}, as most on GPUs do, give its results in that dtype"
+    return [hint] * (problem.itemsize == 2 and some_rows.dtype.itemsize > 2)
 
 
 def hints_of_lse(lse: Floats, judgement: Judgement) -> list[str]:
     """Return what may explain why a log-sum-exp is wrong."""
     if judgement.passed or judgement.worst is None:
         return []
+    if judgement.n_unlike and lse[judgement.first_broken] == np.inf:
+        return ["the log-sum-exp of a query that sees no key must be -inf, where some kernels write +inf"]
     is_of_base_2 = isclose(judgement.error, abs(float(lse[judgement.worst])) * (1 - log(2)), rel_tol=0.01)
     return ["the log-sum-exp seems to be to base 2: multiply it by ln(2)"] * is_of_base_2
 

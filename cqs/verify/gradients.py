@@ -6,7 +6,7 @@ of dq needs one query and all keys, and a row of dk or dv needs one key and all 
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import repeat
 from operator import add
@@ -20,6 +20,7 @@ from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Mask
 from cqs.oracle.backward import BackwardFormula, Evaluated
 from cqs.oracle.forward import EVALUATIONS
+from cqs.oracle.hints import hints_of_dtype
 from cqs.oracle.judging import Judgement, judged_by_few
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
@@ -28,7 +29,7 @@ from cqs.types import Array, Floats, Integers
 from cqs.verify.critical_rows import border_keys, border_rows, edge_keys, edge_rows
 from cqs.verify.forward_pass import ForwardPass, Head, checked_per_row, opened_pass, opened_result
 from cqs.verify.results import GradientVerification, Verification, placed, together
-from cqs.verify.rows import Report, check_report, n_evaluations, verified_output
+from cqs.verify.rows import Report, check_report, n_evaluations, rows_up_to, verified_output
 from cqs.verify.sample import Sample
 
 __all__ = ["verify_gradients"]
@@ -101,7 +102,8 @@ def verify_gradients(
     goes unnoticed if the gradients were computed from it, unless they are not finite.
 
     Errors are counted beyond what the rounding of `out` and `lse` can explain. So for 16-bit inputs, the check of dq
-    and dk is sharper with `out` in float32. The cost is O(n_rows (T + S) (D + E)) for each head.
+    and dk is sharper with `out` in float32, which must then be as exact as float32 allows. The cost is
+    O(n_rows (T + S) (D + E)) for each head.
 
     Examples
     --------
@@ -131,7 +133,8 @@ def verify_gradients(
         of_out = verified_output(forward, sample, after(0))
         (of_dq,) = _verified(backward.of_queries, 1, heads, sample.seed, after(len(heads)))
         of_dk, of_dv = _verified(backward.of_keys, 2, kv_heads, sample.seed, after(2 * len(heads)))
-        return GradientVerification(of_dq, of_dk, of_dv, of_out)
+        hinted = backward.with_hints
+        return GradientVerification(hinted("dq", of_dq), hinted("dk", of_dk), hinted("dv", of_dv), of_out)
 
 
 def _check_arguments(gradients: Any, lse: Any) -> None:
@@ -180,7 +183,7 @@ class _BackwardPass:
         p, kv_head = self.forward.problem, self.forward.kv_head(head)
         edges = edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
         critical = np.union1d(border_rows(p.n_queries, self.sample.workers, self.sample.plan), edges)
-        for numbers in self.sample.drawn(p.n_queries, critical, rng):
+        for numbers in self.sample.drawn(p.n_queries, critical, rng, partial(self.dq.tokens, head)):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
             (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
@@ -194,11 +197,22 @@ class _BackwardPass:
         masks = [p.mask.at(head) for head in (heads[:1] if p.mask.is_shared else heads)]
         edges = np.concatenate([edge_keys(mask, p.n_queries, p.n_keys) for mask in masks])
         critical = np.union1d(border_keys(p.n_keys, self.sample.workers, self.sample.plan), edges)
-        for numbers in self.sample.drawn(p.n_keys, critical, rng):
+        results = [partial(x.tokens, kv_head) for x in (self.dk, self.dv)]
+        for numbers in self.sample.drawn(p.n_keys, critical, rng, *results):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
             sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), given, n)
             yield len(numbers), [placed(due.judged(x), kv_head, numbers) for due, x in zip(sums, given, strict=True)]
+
+    def with_hints(self, name: str, found: Verification) -> Verification:
+        """Return the result for a gradient with the likely reasons for its failure, if it is one."""
+        if found.passed or found.worst is None:
+            return found
+        p, n_rows = self.forward.problem, self.sample.n_rows
+        hints = hints_of_dtype(p, name, rows_up_to(getattr(self, name), found.worst))
+        if n_rows is not None and n_rows < p.n_queries:
+            hints.append("the fault may be in a row of `out` or `lse` that was not checked: check all rows")
+        return replace(found, hints=tuple(hints))
 
     def _blocks(self, n_tokens: int, n_others: int) -> Iterator[Integers]:
         """Yield the positions of all tokens in blocks, at least one, to be paired with some other tokens."""

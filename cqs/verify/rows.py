@@ -21,7 +21,7 @@ from cqs.verify.forward_pass import ForwardPass, Head, opened_pass
 from cqs.verify.results import Verification, placed, together
 from cqs.verify.sample import Sample
 
-__all__ = ["Report", "check_report", "n_evaluations", "verified_output", "verify_rows"]
+__all__ = ["Report", "check_report", "n_evaluations", "rows_up_to", "verified_output", "verify_rows"]
 
 Report = Callable[[int, int], None]
 
@@ -95,7 +95,7 @@ def verify_rows(
     Rows around changes of the mask, such as the borders of documents, are checked as well, at up to 64 places. They are
     not looked for beyond four million queries, nor in arrays and functions beyond four million pairs. Errors in the
     division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and at
-    the borders of groups.
+    the borders of groups. The whole output is searched for NaN and infinity, and up to 64 such rows are checked too.
     """
     check_report(report)
     with opened_pass(
@@ -127,7 +127,7 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
         n_checked = 0
         for i, head in enumerate(heads):
             critical = np.union1d(borders, edge_rows(p.mask.at(head), p.n_queries, p.n_keys))
-            for rows in sample.drawn(p.n_queries, critical, rng):
+            for rows in sample.drawn(p.n_queries, critical, rng, *forward.results_of(head)):
                 judgements.append(_judged(forward, head, rows, n))
                 n_checked += len(rows)
             report(i + 1, len(heads))
@@ -155,12 +155,17 @@ def _judged(forward: ForwardPass, head: Head, numbers: Integers, n: int) -> list
     return [placed(judgement, head, numbers) for judgement in judgements]
 
 
+def rows_up_to(result: HeadReader, index: tuple[int, ...]) -> Floats:
+    """Return the row of an element, and a few before it."""
+    *head, row, _ = index
+    return result.tokens(tuple(head), max(row - 15, 0), row + 1)
+
+
 def _with_hints(forward: ForwardPass, found: Verification) -> Verification:
     """Return a result with the likely reasons for its failure, if it is one."""
     hints = []
     if found.worst is not None and not replace(found, lse=None).passed:
-        *head, row, _ = found.worst
-        hints += hints_of_out(forward.problem, forward.out.rows(tuple(head), np.arange(max(row - 15, 0), row + 1)))
+        hints += hints_of_out(forward.problem, rows_up_to(forward.out, found.worst))
     if forward.lse is not None and found.lse is not None:
         hints += hints_of_lse(forward.lse, found.lse)
     return replace(found, hints=tuple(hints))
