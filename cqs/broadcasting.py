@@ -51,7 +51,7 @@ def unexpanded(array: Array) -> Array:
     array([[0, 1, 2, 3]])
     """
     strides = array.strides if hasattr(array, "strides") else array.stride()
-    return array[(*(slice(None if stride else 1) for stride in strides), ...)]
+    return array[(*[slice(1) if stride == 0 else slice(None) for stride in strides], ...)]
 
 
 def indices_before_broadcast(indices: Sequence[tuple[int, ...]], shape: tuple[int, ...]) -> list[Integers]:

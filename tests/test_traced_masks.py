@@ -157,7 +157,14 @@ def test_tensors_of_a_mask_may_change_before_the_backward_pass(torch: Any, backe
         seen.fill_(True)
         return out
 
-    attention = cqs.autograd.attention
+    @torch.compile(backend=backend, fullgraph=True)
+    def step_of_pytorch(x: Any, seen: Any) -> Any:
+        out = sdpa(x, x, x, seen.clone())
+        seen.fill_(True)
+        return out
+
+    attention, sdpa = cqs.autograd.attention, cqs.autograd.scaled_dot_product_attention
+    assert_like_plain_calls(torch, lambda x, n: step_of_pytorch(x, n[:1] > 5), lambda n: n[:1] > 5)
     assert_like_plain_calls(
         torch, lambda x, n: step(x, n[:, 0] - 8, n[0] > 5), lambda n: Causal(n[:, 0] - 8) & (n[:1] > 5)
     )

@@ -7,13 +7,14 @@ from typing import Any
 import numpy as np
 import torch
 
+from cqs.broadcasting import unexpanded
 from cqs.checks import is_distributed
 from cqs.masks import And, Blocks, Dense, Documents, Mask, Not, Or, Ranges, is_json, mask_from_dict
 from cqs.masks.deferred import Deferred
 from cqs.tensor_copy import copy_of
 from cqs.types import Array
 
-__all__ = ["as_operands", "from_operands", "n_tensors"]
+__all__ = ["as_operands", "from_operands", "kept_for_backward", "n_tensors"]
 
 _OF_ARRAYS: dict[str, Callable[..., Mask]] = {
     "Blocks": Blocks, "Dense": Dense, "Ranges": Ranges, "Documents.from_segments": Documents.from_segments,
@@ -28,7 +29,7 @@ def as_operands(mask: Any) -> Any:
         return {"kind": "Not", "mask": as_operands(mask.mask)}
     if not isinstance(mask, Deferred):
         return mask.to_dict() if is_json(mask) else mask
-    convert = _unchanging if mask.kind is Dense else _without_numpy
+    convert = kept_for_backward if mask.kind is Dense else _without_numpy
     return {"kind": mask.name, **{name: convert(x) for name, x in mask.arguments.items()}}
 
 
@@ -56,12 +57,11 @@ def _may_be_exported() -> bool:
     return not hasattr(torch.compiler, "is_exporting") or torch.compiler.is_exporting()
 
 
-def _unchanging(array: Array) -> Array:
-    """Copy the array of a `Dense` for the backward pass, as plain calls do, but not what `expand` has repeated.
+def kept_for_backward(array: Array) -> Array:
+    """Copy the array of a mask for the backward pass, but not what `expand` has repeated.
 
     Only `torch.compile` checks that strides stay the same. In other graphs, PyTorch watches the tensor for changes.
     """
     if _may_be_exported() or not (torch.compiler.is_compiling() and torch.is_grad_enabled()):
         return array
-    once = array[tuple([slice(1) if stride == 0 else slice(None) for stride in array.stride()])]
-    return copy_of(once).expand(array.shape)
+    return copy_of(unexpanded(array)).expand(array.shape)

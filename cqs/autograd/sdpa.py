@@ -10,7 +10,7 @@ from cqs.broadcasting import broadcasts, unexpanded
 from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
-from cqs.graphs import is_traced_by_torch
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks.conversion import is_causal_bias
 from cqs.types import Array
 
@@ -70,7 +70,7 @@ def scaled_dot_product_attention(
     -----
     The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
     in the broadcast shape before they are summed. A boolean mask beside `is_causal` is copied, as numbers, and so are
-    keys and values with different numbers of heads.
+    keys and values with different numbers of heads. `torch.compile` copies any boolean mask for the backward pass.
 
     Unlike PyTorch's function, it takes no nested tensors. Dropout follows `torch.manual_seed`, but drops other weights
     than PyTorch would.
@@ -136,6 +136,10 @@ def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) ->
     if is_causal and attn_mask.dtype == torch.bool:  # `torch.vmap` cannot map over `Causal() & attn_mask`
         attn_mask = _of_each_once(lambda x: torch.where(x, 0.0, -torch.inf), attn_mask)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
+    if mask is not None and torch.compiler.is_compiling() and not is_transformed_by_torch():
+        from cqs.autograd.mask_operands import kept_for_backward  # needs PyTorch
+
+        mask = kept_for_backward(mask)  # PyTorch copies it too, so a model may change it afterwards
     return {"mask": mask, "bias": bias, "is_causal": is_causal}
 
 
