@@ -25,8 +25,8 @@ __all__ = ["register"]
 
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
-# Layers that count as causal by mistake. Their own attention hides nothing from them if they get no mask.
-_NOT_CAUSAL = ("BridgeTowerSelfAttention", "MllamaTextCrossAttention")
+# Layers that count as causal by mistake, in some versions. Their own attention hides nothing if they get no mask.
+_NOT_CAUSAL = ("BridgeTowerSelfAttention", "ChineseCLIPVisionAttention", "MllamaTextCrossAttention")
 
 
 def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any) -> None:
@@ -146,7 +146,12 @@ def _implied_mask(module: Any, T: int, S: int, is_causal: bool | None, window: A
     """
     mask = SlidingWindow(*window) if isinstance(window, tuple) and T == S else None
     is_causal = getattr(module, "is_causal", True) if is_causal is None else is_causal
-    return _both(mask, Causal()) if is_causal and T > 1 and type(module).__name__ not in _NOT_CAUSAL else mask
+    return _both(mask, Causal()) if is_causal and T > 1 and not _is_causal_by_mistake(module) else mask
+
+
+def _is_causal_by_mistake(module: Any) -> bool:
+    name = type(module).__name__
+    return name in _NOT_CAUSAL or (name == "KosmosTextAttention" and not getattr(module, "is_decoder", True))
 
 
 def _mask_and_bias(mask: Mask | Array | None, bias: Array | None) -> tuple[Mask | Array | None, Array | None]:
