@@ -87,7 +87,9 @@ def _by_shortcut(
             known.append(call.plan if _is_one_short_call(call.plan) else None)
     if known[0] is None:
         return None
-    out, lse = _computed(known[0], **{"softcap": options.get("softcap"), "bias": options.get("bias")} | named)
+    (q, k, v), bias = views[:3], named.get("bias", options.get("bias"))
+    scores = Scores.of(known[0].problem, q, options.get("softcap"), bias)
+    out, lse = _computed(known[0], q, k, v, scores, named.get("sink_logits"))
     return (hand_out(out), hand_out(lse.copy())) if options.get("return_lse") else hand_out(out)
 
 
@@ -116,20 +118,13 @@ def _whole(problem: AttentionProblem, scores: Scores | None = None) -> Region:
 
 
 def _computed(
-    plan: Plan,
-    q: Array,
-    k: Array,
-    v: Array,
-    softcap: float | None,
-    bias: Array | ALiBi | None,
-    sink_logits: Array | None = None,
+    plan: Plan, q: Array, k: Array, v: Array, scores: Scores | None, sink_logits: Array | None
 ) -> tuple[Array, Array]:
     """Return the output, in the dtype of q, and the log-sum-exp, which may be a view of a larger array."""
     kernel, problem = KERNELS[plan.setting.kernel], plan.problem
-    region = _whole(problem, Scores.of(problem, q, softcap, bias))
     with plain_arithmetic(), borrowing_from(None):  # this may run inside a task of another call
         partial = attend_per_head(
-            kernel.attend, q, [KeyChunk(k, v)], scale=problem.scale, region=region,
+            kernel.attend, q, [KeyChunk(k, v)], scale=problem.scale, region=_whole(problem, scores),
             threads=plan.setting.threads, block_bytes=plan.grain.block_bytes,
         )  # fmt: skip
         if sink_logits is not None:

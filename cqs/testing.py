@@ -150,7 +150,7 @@ def assert_exact(
 
     arrays = {"out": out} if lse is None else {"out": out, "lse": lse}
     judgements = judged_by_few(judged, EVALUATIONS)
-    hints = [] if judgements[0].passed else hints_of_out(problem, out)
+    hints = [] if judgements[0].passed else hints_of_out(problem, out, judgements[0])
     hints += [] if lse is None else hints_of_lse(lse, judgements[1])
     _assert_passed(dict(zip(arrays, zip(judgements, arrays.values(), strict=True), strict=True)), exact, hints)
 

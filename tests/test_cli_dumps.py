@@ -144,6 +144,12 @@ def test_gradients_that_follow_from_a_wrong_forward_pass_fail(cli: Run, tmp_path
     assert (code, json.loads(text)["passed"], json.loads(text)["dk"]["passed"]) == (1, False, True)
 
 
+def test_an_archive_that_was_loaded_may_change(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    np.savez_compressed("x.npz", **dumped())
+    monkeypatch.setattr("cqs.cli.run.load_kernel", lambda plan, _: os.truncate("x.npz", 0) or plan)
+    assert cli("run x.npz -o out.npy")[0] == 0
+
+
 def test_a_safetensors_file_must_not_change_during_a_run(
     cli: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,7 +7,7 @@ import pytest
 import cqs
 from cqs.testing import assert_exact
 
-torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
+torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers", minversion="5.4")
 
 
 @pytest.mark.parametrize(

@@ -201,3 +201,16 @@ def test_wrong_numbers_are_refused_when_the_graph_runs(torch: Any) -> None:
     program(torch.tensor(X), torch.tensor([9, 7]))
     with pytest.raises(ShapeError, match="`lengths` must come to at most 16 queries"):
         program(torch.tensor(X), torch.tensor([9, 8]))
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_sdpa_takes_a_mask_of_fixed_sizes_beside_open_ones_and_copies_it_to_train(torch: Any, is_trained: bool) -> None:
+    sdpa, graphs = cqs.autograd.scaled_dot_product_attention, []
+
+    def layer(x: Any, seen: Any) -> Any:
+        return sdpa(x, x, x, seen.expand(2, 3, -1, -1))
+
+    program = torch.compile(layer, backend=lambda g, _: graphs.append(g.code) or g, dynamic=True, fullgraph=True)
+    given = torch.randn(2, 3, 10, 8, requires_grad=is_trained), torch.ones(10, 10).tril().bool()
+    assert torch.equal(program(*given), layer(*given))
+    assert ("copy_of" in graphs[0]) == is_trained

@@ -179,13 +179,13 @@ def test_an_input_is_not_read_by_the_metadata_of_an_array_that_it_has_replaced(t
 
 
 @pytest.mark.skipif(os.name == "nt", reason="Windows has no such permissions")
-@pytest.mark.parametrize(("name", "mode"), [("out.npy", 0o600), ("out.zarr", 0o700)])
+@pytest.mark.parametrize(("name", "mode"), [("out.npy", 0o600), ("out.zarr", 0o700), ("out.zarr", 0o2770)])
 def test_an_output_keeps_the_permissions_of_the_one_that_it_replaces(tmp_path: Path, name: str, mode: int) -> None:
     x, out = np.ones((1, 9, 4), np.float32), tmp_path / name
     cqs.attention(x, x, x, out=out)
     out.chmod(mode)
     cqs.attention(x, x, x, out=out)
-    assert out.stat().st_mode & 0o777 == mode
+    assert out.stat().st_mode & 0o7777 == mode
 
 
 def test_the_tables_of_a_high_level_of_zstandard_count() -> None:

@@ -70,7 +70,8 @@ def scaled_dot_product_attention(
     -----
     The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
     in the broadcast shape before they are summed. A boolean mask beside `is_causal` is copied, as numbers, and so are
-    keys and values with different numbers of heads. `torch.compile` copies any boolean mask for the backward pass.
+    keys and values with different numbers of heads. For the backward pass, each graph of `torch.compile` keeps a copy
+    of a boolean mask.
 
     Unlike PyTorch's function, it takes no nested tensors. Dropout follows `torch.manual_seed`, but drops other weights
     than PyTorch would.
@@ -82,9 +83,12 @@ def scaled_dot_product_attention(
     dropout_p = 0.0 if dropout_p is False else dropout_p  # as from `self.training and self.p`
     q, k, v = _broadcast(query, key, value, enable_gqa)
     by_tokens = query.ndim == q.ndim == 4 and query.stride(1) < query.stride(2)
+    hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]))
+    if q.requires_grad or k.requires_grad or v.requires_grad:
+        hiding["mask"] = _kept(hiding["mask"])
     out = (attention_by_tokens if by_tokens else attention)(
-        q, k, v, **_hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2])), scale=scale, dropout_p=dropout_p,
-        workers=workers, memory=memory, engine=engine, strategy=strategy,
+        q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
+        strategy=strategy,
     )  # fmt: skip
     if by_tokens:
         return out.transpose(1, 2).contiguous().transpose(1, 2)  # as by PyTorch's kernels, so that callers may `view`
@@ -136,11 +140,18 @@ def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) ->
     if is_causal and attn_mask.dtype == torch.bool:  # `torch.vmap` cannot map over `Causal() & attn_mask`
         attn_mask = _of_each_once(lambda x: torch.where(x, 0.0, -torch.inf), attn_mask)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
-    if mask is not None and torch.compiler.is_compiling() and not is_transformed_by_torch():
-        from cqs.autograd.mask_operands import kept_for_backward  # needs PyTorch
-
-        mask = kept_for_backward(mask)  # PyTorch copies it too, so a model may change it afterwards
     return {"mask": mask, "bias": bias, "is_causal": is_causal}
+
+
+def _kept(mask: Array | None) -> Array | None:
+    """Copy a boolean mask in a compiled call. PyTorch does too, so a model may change it before the backward pass."""
+    import torch
+
+    if mask is None or not torch.compiler.is_compiling() or is_causal_bias(mask) or is_transformed_by_torch():
+        return mask
+    from cqs.autograd.mask_operands import kept_for_backward  # needs PyTorch
+
+    return kept_for_backward(mask)
 
 
 def mask_or_bias(name: str, tensor: Array) -> tuple[Array, None] | tuple[None, Array]:

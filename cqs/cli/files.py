@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import dtype_of
+from cqs.backend.arrays import dtype_of, viewed_by
 from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
@@ -28,6 +28,7 @@ __all__ = [
     "check_output",
     "input_of",
     "inputs_of",
+    "is_loaded",
     "read_archive",
     "read_array",
     "refuse_missing",
@@ -127,6 +128,11 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
     return _as_saved(array)
 
 
+def is_loaded(x: FileInput) -> bool:
+    """Whether an input is in memory, and no longer depends on its file."""
+    return not isinstance(x, str) and not any(isinstance(base, np.memmap) for base in viewed_by(x))
+
+
 class MappedFiles:
     """Files that are mapped into memory, whose changes `cqs.attention` cannot notice. Make this before mapping them."""
 
@@ -135,6 +141,10 @@ class MappedFiles:
         for path in self._stamps:
             with suppress(OSError), open(path, "rb") as file:  # reading it later says what is wrong
                 settle(file.fileno())
+
+    def forget(self, path: str) -> None:
+        """Let a file change that has been loaded after all."""
+        self._stamps.pop(path, None)
 
     def check(self) -> None:
         """Raise `SourceError` if a file was written to. One that was removed or replaced keeps its numbers."""

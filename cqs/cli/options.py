@@ -150,7 +150,7 @@ _COMMON: dict[str, dict[str, Any]] = {
         "metavar": "DIR",
         "help": "save the results of tasks there, and resume from those saved",
     },
-    "tokens-first": {"action": "store_true", "help": "arrays are (..., tokens, heads, width), but for lse, mask, bias"},
+    "tokens-first": {"action": "store_true", "help": "arrays are (..., tokens, heads, width), except lse, mask, bias"},
     "json": {"action": "store_true", "help": "print one JSON object instead of the table"},
 }
 

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 import cqs
 from cqs.cli.choices import add_choices, mask_of, scores_of
-from cqs.cli.files import FileInput, MappedFiles, check_output, inputs_of, refuse_missing
+from cqs.cli.files import FileInput, MappedFiles, check_output, inputs_of, is_loaded, refuse_missing
 from cqs.cli.interrupts import ending_at_once
 from cqs.cli.job import progress_of
 from cqs.cli.loading import load_kernel
@@ -40,7 +40,8 @@ __all__ = ["add_parser", "command"]
 
 _USAGE = "[options] (Q K V | INPUTS.npz) (-o OUT | --job DIR --tasks TASKS)"
 # Words in the name of an array of an archive, and the option that it was probably meant for
-_MEANT = {"mask": "mask", "bias": "bias", "scale": "scale", "causal": "causal", "window": "window", "seq": "documents"}
+_MEANT = {word: word for word in ("mask", "bias", "scale", "causal", "window", "softcap", "alibi")}
+_MEANT |= {"cu_seq": "documents", "sink": "sink_logits"}
 _EPILOG = """\
 Arrays are (..., heads, tokens, width), of bfloat16, float16, float32 or
 float64; keys may have fewer heads than queries. Inputs are .npy files or Zarr
@@ -91,6 +92,8 @@ def command(args: Arguments) -> int:
     targets = _targets(args)
     mapped = MappedFiles([args.mask, args.bias, *args.files])
     inputs, unread = inputs_of(args.files)
+    if all(map(is_loaded, inputs)):
+        mapped.forget(args.files[0])
     inputs = heads_first("qkv", inputs) if args.tokens_first else inputs
     options = _options(args, inputs)
     plan = cqs.plan(*inputs, **options)
@@ -144,8 +147,8 @@ def _warn(args: Arguments, plan: Plan, inputs: tuple[FileInput, ...], unread: li
     for name in unread:
         options = [option for word, option in _MEANT.items() if word in name.lower()]
         if options and not any(getattr(args, option) for option in options):
-            remarks.append(f"`{name}` of the archive is not used: see --{options[0]}")
-    n_bytes = sum(x.nbytes for x in inputs if isinstance(x, np.ndarray) and x.flags.writeable)  # maps are read-only
+            remarks.append(f"`{name}` of the archive is not used: see --{options[0].replace('_', '-')}")
+    n_bytes = sum(x.nbytes for x in inputs if isinstance(x, np.ndarray) and is_loaded(x))
     if plan.setting.memory is not None and n_bytes > plan.setting.memory:
         remarks.append(f"{format_bytes(n_bytes)} of the archive are loaded beside --memory; .npy files would not be")
     for remark in remarks:

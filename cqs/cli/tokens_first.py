@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from cqs.errors import OptionError, ShapeError
 from cqs.problem import AttentionProblem
 from cqs.sources import NpyOutput, Output
 from cqs.sources.opening import file_dtype
+from cqs.sources.output import steps
 from cqs.sources.pieces import bounds_of
 from cqs.types import HeadIndex
 
@@ -50,10 +52,13 @@ class _Swapped:
         self._file, self.shape, self.dtype, self.path = file, shape, file.dtype, file.path
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
-        """Write rows of some heads; see `Output`."""
-        *batch, heads, tokens, _ = bounds = bounds_of(self.shape, lead, start, stop)
+        """Write rows of some heads; see `Output`. Unless these are all heads, each token takes a write of its own."""
+        *batch, heads, _, columns = bounds = bounds_of(self.shape, lead, start, stop)
         by_tokens = rows.reshape(*map(len, bounds)).swapaxes(-3, -2)
-        self._file.write(tuple(slice(x.start, x.stop) for x in (*batch, tokens)), heads.start, heads.stop, by_tokens)
+        for entry, place in zip(product(*batch), np.ndindex(*map(len, batch)), strict=True):
+            for first, last in steps(start, stop, len(heads) * len(columns)):
+                part = np.ascontiguousarray(by_tokens[place][first - start : last - start], self.dtype)
+                self._file.write((*entry, slice(first, last)), heads.start, heads.stop, part)
 
     def finish(self) -> npt.NDArray[Any]:
         """Give the file its name."""

@@ -12,6 +12,7 @@ from cqs.types import Floats
 __all__ = ["hints_of_alignment", "hints_of_axes", "hints_of_dtype", "hints_of_lse", "hints_of_out"]
 
 _MANY_HEADS = 128  # more than models have
+_ROUNDING = 2.0**-5  # relative error that a few roundings to 16 bits stay below
 _ENOUGH = 16  # distinct numbers, which do not all fit in 16 bits by chance
 
 
@@ -28,22 +29,22 @@ def hints_of_alignment(problem: AttentionProblem) -> list[str]:
     offset = problem.n_keys - problem.n_queries
     if offset == 0 or not isinstance(problem.mask, Causal) or problem.mask.offset != 0:
         return []
-    return [
-        f"query 0 sees only key 0: if the queries are the last tokens, as in FlashAttention, the offset is {offset}"
-    ]
+    return [f"query 0 sees only key 0: to align the last ones, as FlashAttention does, the offset is {offset}"]
 
 
-def hints_of_out(problem: AttentionProblem, some_rows: Floats) -> list[str]:
+def hints_of_out(problem: AttentionProblem, some_rows: Floats, judgement: Judgement) -> list[str]:
     """Return what may explain why an output is wrong, given some of its rows."""
-    return hints_of_axes(problem) + hints_of_alignment(problem) + hints_of_dtype(problem, "the output", some_rows)
+    of_dtype = hints_of_dtype(problem, "the output", some_rows, judgement)
+    return hints_of_axes(problem) + hints_of_alignment(problem) + of_dtype
 
 
-def hints_of_dtype(problem: AttentionProblem, name: str, some_rows: Floats) -> list[str]:
+def hints_of_dtype(problem: AttentionProblem, name: str, some_rows: Floats, judgement: Judgement) -> list[str]:
     """Return a hint if a result may have been computed with fewer digits than its dtype has."""
     if (narrower := _narrower_dtype(some_rows)) is not None:
         return [f"{name} seems to be rounded to {narrower}: if so, give it and the inputs in that dtype"]
     hint = f"if the kernel rounds its weights to {problem.dtype}, as most on GPUs do, give its results in that dtype"
-    return [hint] * (problem.itemsize == 2 and some_rows.dtype.itemsize > 2)
+    is_slight = judgement.relative.error < _ROUNDING and not judgement.n_broken
+    return [hint] * (is_slight and problem.itemsize == 2 and some_rows.dtype.itemsize > 2)
 
 
 def hints_of_lse(lse: Floats, judgement: Judgement) -> list[str]:

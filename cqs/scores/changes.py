@@ -131,7 +131,7 @@ class Scores:
 
     @property
     def is_only_cap(self) -> bool:
-        """Whether scores are capped and nothing else, so that their heads and positions do not matter."""
+        """Whether nothing but a cap changes the scores, so that their heads and positions do not matter."""
         return self.bias is None and self.score_mod is None
 
     @property

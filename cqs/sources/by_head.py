@@ -24,7 +24,7 @@ class HeadReader:
     """
 
     def __init__(self, whole: Input) -> None:
-        self._whole, self._chunk = whole, chunk_of(whole)
+        self.whole, self._chunk = whole, chunk_of(whole)
         self.shape = tuple(whole.shape[-2:])  # of a head
         self._keeps = bool(self._chunk) and prod((*self._chunk[:-1], *self.shape)) <= _MOST_KEPT
         self._kept: dict[Index, Floats] = {}
@@ -36,14 +36,14 @@ class HeadReader:
     def tokens(self, head: Index, start: int, stop: int) -> Floats:
         """Return consecutive tokens of a head, `(stop - start, width)`."""
         if not self._keeps:
-            part: Floats = self._whole.read(head, start, stop)
+            part: Floats = self.whole.read(head, start, stop)
             return part
         first = self.first_of_chunk(head)
         if first not in self._kept:
             self._kept.clear()
-            axes = zip(first, self._chunk, self._whole.shape[:-2], strict=False)
+            axes = zip(first, self._chunk, self.whole.shape[:-2], strict=False)
             lead = tuple(slice(i, min(i + n, end)) for i, n, end in axes)
-            self._kept[first] = self._whole.read(lead, 0, self.shape[0])
+            self._kept[first] = self.whole.read(lead, 0, self.shape[0])
         return self._kept[first][(*np.subtract(head, first), slice(start, stop))]
 
     def rows(self, head: Index, numbers: Integers) -> Floats:

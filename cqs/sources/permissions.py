@@ -12,7 +12,7 @@ def copy_permissions(old: Path, new: Path) -> None:
     """Give a file or directory the group and mode of another. Nothing happens without that, or without permissions."""
     with suppress(OSError):
         status = old.stat()
-        mode = status.st_mode & 0o777 | (0o700 if new.is_dir() else 0o600)
+        mode = status.st_mode & (0o777 | stat.S_ISGID) | 0o700 if new.is_dir() else status.st_mode & 0o777 | 0o600
         if status.st_gid != new.stat().st_gid:  # never on Windows
             try:
                 os.chown(new, -1, status.st_gid)

@@ -1,33 +1,21 @@
-"""Choice of queries and keys where errors would show: at borders of groups, at changes of the mask, and at NaN."""
+"""Choice of queries and keys where errors of tiling would show: at borders of groups, and where the mask changes."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import numpy as np
 
 from cqs.masks import Mask
 from cqs.schedule import Plan
 from cqs.schedule.task import even_cuts, parts_of
-from cqs.types import Floats, Integers
+from cqs.types import Integers
 
-__all__ = ["Read", "border_keys", "border_rows", "edge_keys", "edge_rows", "rows_not_finite"]
-
-Read = Callable[[int, int], Floats]  # returns the rows of a head from a start to a stop
+__all__ = ["border_keys", "border_rows", "edge_keys", "edge_rows"]
 
 _MOST_PLACES = 64  # borders, and as many changes of the mask
 _MOST_TASKS = 500  # of a plan; for larger ones, borders are those of W groups
 _AT_ONCE = 1 << 16  # queries for which the mask is evaluated at a time
 _MOST_QUERIES = 1 << 22
 _MOST_PAIRS = 1 << 22  # for masks that are evaluated pair by pair
-
-
-def rows_not_finite(read: Read, n_rows: int, step: int) -> Integers:
-    """Return some of the rows that hold NaN or infinity, if there are any. All rows are read, `step` at a time."""
-    found = np.empty(0, np.int64)
-    for start in range(0, n_rows, step):
-        is_finite = np.isfinite(read(start, min(start + step, n_rows))).all(axis=-1)
-        found = np.append(found, start + np.flatnonzero(~is_finite))
-        found = found[:: len(found) // _MOST_PLACES + 1]
-    return found
 
 
 def border_rows(T: int, workers: int | None = None, plan: Plan | None = None) -> Integers:

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from os import PathLike
 from typing import Any
 
@@ -19,7 +18,6 @@ from cqs.scores import checked_sink_logits
 from cqs.sources import open_inputs, opened_input
 from cqs.sources.by_head import HeadReader
 from cqs.types import Floats
-from cqs.verify.critical_rows import Read
 
 __all__ = ["ForwardPass", "Head", "checked_per_row", "opened_pass", "opened_result"]
 
@@ -43,11 +41,6 @@ class ForwardPass:
     def heads(self) -> list[Head]:
         """All query heads, in the order in which they are best read."""
         return sorted(np.ndindex(*self.problem.batch, self.problem.n_heads), key=self.q.first_of_chunk)
-
-    def results_of(self, head: Head) -> list[Read]:
-        """Return functions that read the results of a head. A negative log-sum-exp is read as 0: -inf is usual."""
-        lse, of_out = self.lse, partial(self.out.tokens, head)
-        return [of_out] if lse is None else [of_out, lambda start, stop: np.maximum(lse[head][start:stop, None], 0)]
 
     def kv_head(self, head: Head) -> Head:
         """Return the head of the keys and values that a query head uses."""

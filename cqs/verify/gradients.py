@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from cqs.backend.blas import single_threaded_blas
+from cqs.caching import lazy_property
 from cqs.errors import OptionError
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Mask
@@ -28,6 +29,7 @@ from cqs.sources.by_head import HeadReader
 from cqs.types import Array, Floats, Integers
 from cqs.verify.critical_rows import border_keys, border_rows, edge_keys, edge_rows
 from cqs.verify.forward_pass import ForwardPass, Head, checked_per_row, opened_pass, opened_result
+from cqs.verify.not_finite import RowsNotFinite
 from cqs.verify.results import GradientVerification, Verification, placed, together
 from cqs.verify.rows import Report, check_report, n_evaluations, rows_up_to, verified_output
 from cqs.verify.sample import Sample
@@ -166,7 +168,7 @@ class _Keys(NamedTuple):
     v: Floats
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class _BackwardPass:
     """A backward pass, and what it is said to return."""
 
@@ -178,12 +180,17 @@ class _BackwardPass:
     dv: HeadReader
     sample: Sample
 
+    @lazy_property
+    def _not_finite(self) -> dict[str, RowsNotFinite]:
+        return {name: RowsNotFinite(getattr(self, name).whole) for name in ("dq", "dk", "dv")}
+
     def of_queries(self, head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
         """Check some rows of dq in one head, by at most n evaluations of the plain formula."""
         p, kv_head = self.forward.problem, self.forward.kv_head(head)
         edges = edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
         critical = np.union1d(border_rows(p.n_queries, self.sample.workers, self.sample.plan), edges)
-        for numbers in self.sample.drawn(p.n_queries, critical, rng, partial(self.dq.tokens, head)):
+        critical = np.union1d(critical, self._not_finite["dq"].of(head))
+        for numbers in self.sample.drawn(p.n_queries, critical, rng):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
             (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
@@ -197,8 +204,8 @@ class _BackwardPass:
         masks = [p.mask.at(head) for head in (heads[:1] if p.mask.is_shared else heads)]
         edges = np.concatenate([edge_keys(mask, p.n_queries, p.n_keys) for mask in masks])
         critical = np.union1d(border_keys(p.n_keys, self.sample.workers, self.sample.plan), edges)
-        results = [partial(x.tokens, kv_head) for x in (self.dk, self.dv)]
-        for numbers in self.sample.drawn(p.n_keys, critical, rng, *results):
+        critical = np.concatenate([critical, *(self._not_finite[name].of(kv_head) for name in ("dk", "dv"))])
+        for numbers in self.sample.drawn(p.n_keys, critical, rng):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
             sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), given, n)
@@ -209,7 +216,7 @@ class _BackwardPass:
         if found.passed or found.worst is None:
             return found
         p, n_rows = self.forward.problem, self.sample.n_rows
-        hints = hints_of_dtype(p, name, rows_up_to(getattr(self, name), found.worst))
+        hints = hints_of_dtype(p, name, rows_up_to(getattr(self, name), found.worst), found)
         if n_rows is not None and n_rows < p.n_queries:
             hints.append("the fault may be in a row of `out` or `lse` that was not checked: check all rows")
         return replace(found, hints=tuple(hints))

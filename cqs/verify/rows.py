@@ -14,10 +14,12 @@ from cqs.oracle.hints import hints_of_lse, hints_of_out
 from cqs.oracle.judging import Judgement, judge_lse, judge_out, judged_by_few, levels_of
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
+from cqs.sources import ArrayInput
 from cqs.sources.by_head import HeadReader
 from cqs.types import Array, Floats, Integers
 from cqs.verify.critical_rows import border_rows, edge_rows
 from cqs.verify.forward_pass import ForwardPass, Head, opened_pass
+from cqs.verify.not_finite import RowsNotFinite
 from cqs.verify.results import Verification, placed, together
 from cqs.verify.sample import Sample
 
@@ -95,7 +97,8 @@ def verify_rows(
     Rows around changes of the mask, such as the borders of documents, are checked as well, at up to 64 places. They are
     not looked for beyond four million queries, nor in arrays and functions beyond four million pairs. Errors in the
     division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and at
-    the borders of groups. The whole output is searched for NaN and infinity, and up to 64 such rows are checked too.
+    the borders of groups. The whole output is searched for NaN and infinity, and up to 64 such rows of a head are
+    checked too.
     """
     check_report(report)
     with opened_pass(
@@ -120,6 +123,9 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
     """Do what `verify_rows` does, with arguments that are checked."""
     p, heads = forward.problem, forward.heads
     borders = border_rows(p.n_queries, sample.workers, sample.plan)
+    not_finite = [RowsNotFinite(forward.out.whole)]
+    if forward.lse is not None:
+        not_finite.append(RowsNotFinite(ArrayInput(forward.lse[..., None])))
 
     def checked(n: int) -> list[Verification]:
         rng = np.random.default_rng(sample.seed)
@@ -127,7 +133,8 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
         n_checked = 0
         for i, head in enumerate(heads):
             critical = np.union1d(borders, edge_rows(p.mask.at(head), p.n_queries, p.n_keys))
-            for rows in sample.drawn(p.n_queries, critical, rng, *forward.results_of(head)):
+            critical = np.concatenate([critical, *(x.of(head) for x in not_finite)])
+            for rows in sample.drawn(p.n_queries, critical, rng):
                 judgements.append(_judged(forward, head, rows, n))
                 n_checked += len(rows)
             report(i + 1, len(heads))
@@ -165,7 +172,7 @@ def _with_hints(forward: ForwardPass, found: Verification) -> Verification:
     """Return a result with the likely reasons for its failure, if it is one."""
     hints = []
     if found.worst is not None and not replace(found, lse=None).passed:
-        hints += hints_of_out(forward.problem, rows_up_to(forward.out, found.worst))
+        hints += hints_of_out(forward.problem, rows_up_to(forward.out, found.worst), found)
     if forward.lse is not None and found.lse is not None:
         hints += hints_of_lse(forward.lse, found.lse)
     return replace(found, hints=tuple(hints))

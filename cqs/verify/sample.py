@@ -13,12 +13,10 @@ from cqs.problem import AttentionProblem
 from cqs.schedule import Plan
 from cqs.types import Integers
 from cqs.units import shortened
-from cqs.verify.critical_rows import Read, rows_not_finite
 
 __all__ = ["Sample"]
 
 _MOST_ROWS, _MOST_NUMBERS = 512, 1 << 17  # of one head that are checked at a time: rows, and the numbers in them
-_STEPS_AT_ONCE = 32  # so many times as much is searched for NaN at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,18 +47,14 @@ class Sample:
         step = min(_MOST_ROWS, max(_MOST_NUMBERS // max(problem.width, problem.value_width, 1), 1))
         return cls(n_rows, seed, workers, plan, step)
 
-    def drawn(self, n: int, critical: Integers, rng: "np.random.Generator", *results: Read) -> Iterator[Integers]:
-        """Choose some of n rows, sort them, and yield them in parts that take little memory.
-
-        `results` read rows of what is checked. Some of those that are not finite are chosen too.
-        """
+    def drawn(self, n: int, critical: Integers, rng: "np.random.Generator") -> Iterator[Integers]:
+        """Choose some of n rows, sort them, and yield them in parts that take little memory."""
         if self.n_rows is None or self.n_rows >= n:
             rows = np.arange(n)
         else:
             ends = [0, n - 1][: self.n_rows]
             drawn = 1 + rng.choice(n - 2, self.n_rows - len(ends), replace=False)
-            broken = [rows_not_finite(read, n, _STEPS_AT_ONCE * self.step) for read in results]
-            rows = np.unique(np.concatenate([ends, drawn, critical, *broken])).astype(np.int64)
+            rows = np.unique(np.concatenate([ends, drawn, critical])).astype(np.int64)
         return (rows[first : first + self.step] for first in range(0, len(rows), self.step))
 
 

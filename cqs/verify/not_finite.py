@@ -1,0 +1,59 @@
+"""Search of a whole result for NaN and infinity, which a sample of its rows would rarely meet."""
+
+from math import prod
+
+import numpy as np
+
+from cqs.sources.source import Input, chunk_of
+from cqs.types import Booleans, Integers
+
+__all__ = ["RowsNotFinite"]
+
+Head = tuple[int, ...]
+
+_USUALLY_READ, _MOST_READ = 1 << 18, 1 << 22  # numbers at a time; more than usual only of one chunk
+_MOST_ROWS = 64  # that are returned for a head
+
+
+class RowsNotFinite:
+    """Finder of the rows of a result that are not finite. It reads the heads of a chunk together, and only once."""
+
+    def __init__(self, result: Input) -> None:
+        self._result = result
+        *self._heads, n_tokens = chunk_of(result) or (1,) * (len(result.shape) - 1)
+        per_token = max(prod(self._heads) * result.shape[-1], 1)
+        n_chunks = max(_USUALLY_READ // (n_tokens * per_token), 1)
+        self._step = min(n_chunks * n_tokens, max(_MOST_READ // per_token, 1))
+        self._found: dict[Head, dict[Head, Integers]] = {}  # by the first head of a chunk, and the place in it
+
+    def of(self, head: Head) -> Integers:
+        """Return some of them: the ends of their runs, so that a long run, as of padding, hides no other."""
+        place = tuple(i % n for i, n in zip(head, self._heads, strict=True))
+        first = tuple(i - j for i, j in zip(head, place, strict=True))
+        if first not in self._found:
+            self._found[first] = self._searched(first)
+        return self._found[first].get(place, np.empty(0, np.int64))
+
+    def _searched(self, first: Head) -> dict[Head, Integers]:
+        *ends, n_rows, _ = self._result.shape
+        lead = tuple(slice(i, min(i + n, end)) for i, n, end in zip(first, self._heads, ends, strict=True))
+        found: dict[Head, list[Integers]] = {}
+        for start in range(0, n_rows, self._step):
+            is_finite = np.isfinite(self._result.read(lead, start, min(start + self._step, n_rows)))
+            for place in map(tuple, np.argwhere(~is_finite.all(axis=(-2, -1))).tolist()):
+                found.setdefault(place, []).append(start + _some(_ends_of_runs(~is_finite[place].all(axis=-1))))
+        return {place: _some(np.concatenate(parts)) for place, parts in found.items()}
+
+
+def _ends_of_runs(flags: Booleans) -> Integers:
+    """Return the first and last index of each run of True.
+
+    >>> _ends_of_runs(np.array([1, 1, 1, 1, 0, 1, 0], bool))
+    array([0, 3, 5])
+    """
+    padded = np.pad(flags, 1)
+    return np.flatnonzero(flags & ~(padded[:-2] & padded[2:]))
+
+
+def _some(rows: Integers) -> Integers:
+    return rows[:: -(-len(rows) // _MOST_ROWS)].copy()
