@@ -38,7 +38,7 @@ _GRADIENTS = "dq", "dk", "dv"
 _EPILOG = """\
 Some rows of every head are computed again in float64, straight from the files
 and a little at a time, whatever wrote the output: the first, the last, those on
-both sides of the borders of groups and around the edges of masks, those with
+both sides of the borders of groups and around the edges of masks, some with
 NaN or infinity, and random ones. Give the masks, scores and other options that
 it was computed with.
 The largest error may be twice that of the plain softmax formula in the inputs'
