@@ -7,6 +7,7 @@ import pytest
 
 import cqs
 from cqs.sources import open_input
+from cqs.sources.by_head import HeadReader
 from cqs.verify import not_finite, verify_rows
 
 
@@ -32,7 +33,8 @@ def test_heads_of_a_chunk_are_searched_together(monkeypatch: pytest.MonkeyPatch)
             reads.append(index[-2].start)
             return array[index]
 
+    monkeypatch.setattr("cqs.sources.by_head._MOST_KEPT", 0)
     monkeypatch.setattr(not_finite, "_USUALLY_READ", 3 * 70 * 4)
-    rows = not_finite.RowsNotFinite(open_input("out", Stored()))
+    rows = not_finite.RowsNotFinite(HeadReader(open_input("out", Stored())))
     assert [(*head, row) for head in np.ndindex(2, 5) for row in rows.of(head)] == [(0, 1, 61), (1, 4, 99)]
     assert reads == [0, 60] * 4

@@ -92,7 +92,7 @@ def command(args: Arguments) -> int:
     targets = _targets(args)
     mapped = MappedFiles([args.mask, args.bias, *args.files])
     inputs, unread = inputs_of(args.files)
-    if all(map(is_loaded, inputs)):
+    if all(map(is_loaded, inputs)):  # from a small or compressed archive
         mapped.forget(args.files[0])
     inputs = heads_first("qkv", inputs) if args.tokens_first else inputs
     options = _options(args, inputs)

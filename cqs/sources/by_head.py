@@ -24,33 +24,42 @@ class HeadReader:
     """
 
     def __init__(self, whole: Input) -> None:
-        self.whole, self._chunk = whole, chunk_of(whole)
+        self._whole, stored = whole, chunk_of(whole)
+        self.chunk = stored or (1,) * (len(whole.shape) - 1)  # without the width
         self.shape = tuple(whole.shape[-2:])  # of a head
-        self._keeps = bool(self._chunk) and prod((*self._chunk[:-1], *self.shape)) <= _MOST_KEPT
+        self._keeps = bool(stored) and prod((*self.chunk[:-1], *self.shape)) <= _MOST_KEPT
         self._kept: dict[Index, Floats] = {}
 
     def first_of_chunk(self, head: Index) -> Index:
         """Return the first of the heads that are kept together with a head. Read heads in this order."""
-        return tuple(i - i % n for i, n in zip(head, self._chunk[:-1], strict=True)) if self._keeps else head
+        return tuple(i - i % n for i, n in zip(head, self.chunk[:-1], strict=True)) if self._keeps else head
 
     def tokens(self, head: Index, start: int, stop: int) -> Floats:
         """Return consecutive tokens of a head, `(stop - start, width)`."""
         if not self._keeps:
-            part: Floats = self.whole.read(head, start, stop)
+            part: Floats = self._whole.read(head, start, stop)
             return part
         first = self.first_of_chunk(head)
+        of_head: Floats = self.tokens_of_chunk(first, start, stop)[*np.subtract(head, first)]
+        return of_head
+
+    def tokens_of_chunk(self, first: Index, start: int, stop: int) -> Floats:
+        """Return consecutive tokens of all heads of a `chunk`, given its first head."""
+        axes = zip(first, self.chunk, self._whole.shape, strict=False)
+        lead = tuple(slice(i, min(i + n, end)) for i, n, end in axes)
+        if not self._keeps:
+            part: Floats = self._whole.read(lead, start, stop)
+            return part
         if first not in self._kept:
             self._kept.clear()
-            axes = zip(first, self._chunk, self.whole.shape[:-2], strict=False)
-            lead = tuple(slice(i, min(i + n, end)) for i, n, end in axes)
-            self._kept[first] = self.whole.read(lead, 0, self.shape[0])
-        return self._kept[first][(*np.subtract(head, first), slice(start, stop))]
+            self._kept[first] = self._whole.read(lead, 0, self.shape[0])
+        return self._kept[first][..., start:stop, :]
 
     def rows(self, head: Index, numbers: Integers) -> Floats:
         """Return the tokens with some increasing numbers, with one read for consecutive ones, or those of a chunk."""
         if len(numbers) == 0:
             return self.tokens(head, 0, 0)
-        step = min(self._chunk[-1], max(_MOST_KEPT // max(self.shape[-1], 1), 1)) if self._chunk else 1
+        step = min(self.chunk[-1], max(_MOST_KEPT // max(self.shape[-1], 1), 1))
         is_apart = np.diff(numbers) > 1 if step == 1 else np.diff(numbers // step) > 0
         runs = np.split(numbers, np.flatnonzero(is_apart) + 1)
         return np.concatenate([self.tokens(head, int(run[0]), int(run[-1]) + 1)[run - run[0]] for run in runs])

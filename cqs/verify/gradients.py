@@ -182,7 +182,7 @@ class _BackwardPass:
 
     @lazy_property
     def _not_finite(self) -> dict[str, RowsNotFinite]:
-        return {name: RowsNotFinite(getattr(self, name).whole) for name in ("dq", "dk", "dv")}
+        return {name: RowsNotFinite(getattr(self, name)) for name in ("dq", "dk", "dv")}
 
     def of_queries(self, head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
         """Check some rows of dq in one head, by at most n evaluations of the plain formula."""

@@ -4,12 +4,11 @@ from math import prod
 
 import numpy as np
 
-from cqs.sources.source import Input, chunk_of
+from cqs.sources.by_head import HeadReader
 from cqs.types import Booleans, Integers
+from cqs.verify.forward_pass import Head
 
 __all__ = ["RowsNotFinite"]
-
-Head = tuple[int, ...]
 
 _USUALLY_READ, _MOST_READ = 1 << 18, 1 << 22  # numbers at a time; more than usual only of one chunk
 _MOST_ROWS = 64  # that are returned for a head
@@ -18,9 +17,9 @@ _MOST_ROWS = 64  # that are returned for a head
 class RowsNotFinite:
     """Finder of the rows of a result that are not finite. It reads the heads of a chunk together, and only once."""
 
-    def __init__(self, result: Input) -> None:
+    def __init__(self, result: HeadReader) -> None:
         self._result = result
-        *self._heads, n_tokens = chunk_of(result) or (1,) * (len(result.shape) - 1)
+        *self._heads, n_tokens = result.chunk
         per_token = max(prod(self._heads) * result.shape[-1], 1)
         n_chunks = max(_USUALLY_READ // (n_tokens * per_token), 1)
         self._step = min(n_chunks * n_tokens, max(_MOST_READ // per_token, 1))
@@ -35,11 +34,10 @@ class RowsNotFinite:
         return self._found[first].get(place, np.empty(0, np.int64))
 
     def _searched(self, first: Head) -> dict[Head, Integers]:
-        *ends, n_rows, _ = self._result.shape
-        lead = tuple(slice(i, min(i + n, end)) for i, n, end in zip(first, self._heads, ends, strict=True))
+        n_rows = self._result.shape[0]
         found: dict[Head, list[Integers]] = {}
         for start in range(0, n_rows, self._step):
-            is_finite = np.isfinite(self._result.read(lead, start, min(start + self._step, n_rows)))
+            is_finite = np.isfinite(self._result.tokens_of_chunk(first, start, min(start + self._step, n_rows)))
             for place in map(tuple, np.argwhere(~is_finite.all(axis=(-2, -1))).tolist()):
                 found.setdefault(place, []).append(start + _some(_ends_of_runs(~is_finite[place].all(axis=-1))))
         return {place: _some(np.concatenate(parts)) for place, parts in found.items()}

@@ -98,7 +98,7 @@ def verify_rows(
     not looked for beyond four million queries, nor in arrays and functions beyond four million pairs. Errors in the
     division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and at
     the borders of groups. The whole output is searched for NaN and infinity, and up to 64 such rows of a head are
-    checked too.
+    checked too. For long heads, that takes one more pass over its file.
     """
     check_report(report)
     with opened_pass(
@@ -123,9 +123,9 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
     """Do what `verify_rows` does, with arguments that are checked."""
     p, heads = forward.problem, forward.heads
     borders = border_rows(p.n_queries, sample.workers, sample.plan)
-    not_finite = [RowsNotFinite(forward.out.whole)]
+    not_finite = [RowsNotFinite(forward.out)]
     if forward.lse is not None:
-        not_finite.append(RowsNotFinite(ArrayInput(forward.lse[..., None])))
+        not_finite.append(RowsNotFinite(HeadReader(ArrayInput(forward.lse[..., None]))))
 
     def checked(n: int) -> list[Verification]:
         rng = np.random.default_rng(sample.seed)
