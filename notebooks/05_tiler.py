@@ -108,7 +108,8 @@ for ax, query in zip(axes, np.array([3, 8]) % total.lse.shape[1], strict=True):
 
 # %%
 assert set(parts) == {CyclicQuorumSet(plan.workers).owner(0, h) for h in range(plan.workers)}
-assert len(parts) == 6 or plan.workers != 31
+assert len(parts) == len(CyclicQuorumSet(plan.workers).quorum(0))
+assert len(CyclicQuorumSet(31).quorum(0)) == 6
 
 # %% [markdown]
 # ## The Tiler
@@ -146,7 +147,7 @@ outcomes = {
     reduce(merge, [list(parts.values())[i] for i in rng.permutation(len(parts))]).out.tobytes() for _ in range(200)
 }
 print(f"{len(outcomes)} different outcomes, equal to about 7 digits")
-assert len(outcomes) > 1 or len(parts) < 3  # two parts have only one sum
+assert len(outcomes) > 1, "it takes three parts, so four workers, for the order to matter"
 
 # %% [markdown]
 # This is harmless, but unpleasant: two runs could give different bits, and a bug could hide among such differences. So

@@ -305,7 +305,8 @@ def by(mask: Mask) -> Any:
         ("check_tiles", lambda i: (i, i), "takes or returns something else"),
         ("check_chat", Sinks(4) & SlidingWindow(31), "joined by `|`"),
         ("check_moved", 0.25, "less than each row once"),
-        ("check_break_even", 14_405, "Nearly"),
+        ("check_break_even", 13 * 1108, "Nearly"),
+        ("check_merge", lambda a, b: SOLUTIONS["check_merge"](np.float32(a), np.float32(b)), "use float64"),
         ("check_causal_attention", lambda q, k, v, W: None, "returns nothing"),
         ("check_causal_attention", lambda q, *others: by(Causal())(2 * q, *others), "square root"),
         (
@@ -343,8 +344,6 @@ def test_a_wrong_answer_is_explained(checker: str, answer: Any, explained: str) 
         ("check_query", (1.0986, 0)),
         ("check_cover", [0, 1, 4, 6]),
         ("check_cover", {13, 1, 4, 19}),
-        ("check_break_even", 13 * 1108),
-        ("check_merge", lambda a, b: SOLUTIONS["check_merge"](np.float32(a), np.float32(b))),
         ("check_meeting", 2.0),
         ("check_meeting", np.int64(2)),
         ("check_causal_load", 355.0),

@@ -30,10 +30,10 @@ def check_break_even(n_tokens: float) -> str | None:
     mistake = next((text for n, text in mistakes.items() if abs(n_tokens - n) < 1), None)
     if mistake is not None:
         return mistake
-    if -1e-6 <= n_tokens - _BREAK_EVEN <= -_BREAK_EVEN % _WORKERS:  # it may be rounded up to equal groups
+    if -1e-6 <= n_tokens - _BREAK_EVEN <= 1:
         return None
     if abs(n_tokens - _BREAK_EVEN) < 100:
-        return "Nearly. Solve 4N/(3ms) = F/B without rounding on the way."
+        return "Nearly. Solve 4N/(3ms) = F/B without rounding, not even to groups of equal length."
     if not 1 <= n_tokens < 1e9:
         return "That is no length of a sequence. What is 4N/(3ms) to be?"
     plan = cqs.plan(*[(1, round(n_tokens), 64)] * 3, workers=_WORKERS, strategy="cqs")

@@ -63,9 +63,10 @@ def check_merge(merge: Callable[[Pair, Pair], Pair]) -> str | None:
             merged = _merged(merge, a, b)
         if isinstance(merged, str):
             return f"Merging {a} and {b}: {merged} About this case: {remark}"
-        out, lse = expected
-        # float32 is exact enough. Its error in an lse of 1000 is a relative error of the weights.
-        if not np.allclose(merged, expected, rtol=(1e-4 if abs(lse) > 100 else 1e-6, 1e-6), atol=1e-9):
+        if not all(math.isclose(x, y, rel_tol=1e-6, abs_tol=1e-9) for x, y in zip(merged, expected, strict=True)):
+            out, lse = expected
+            if np.allclose(merged, expected, rtol=1e-4):
+                remark = "nearly. If you compute in float32, as `torch.tensor` does, use float64."
             return f"Of {a} and {b} it made {merged}, and not ({out:g}, {lse:.6g}). About this case: {remark}"
     return None
 
