@@ -111,7 +111,7 @@ def test_a_check_reads_the_rows_of_a_chunk_together(monkeypatch: pytest.MonkeyPa
     out = cqs.attention(q, k, v, mask=SlidingWindow(9))
     arrays = stored(out, q, chunks=(1, 500, 32))
     assert verify_rows(*arrays, k, v, mask=SlidingWindow(9)) == verify_rows(out, q, k, v, mask=SlidingWindow(9))
-    assert [most_reads([x]) for x in arrays] == [2, 1]  # the output is first searched for NaN
+    assert most_reads(arrays) == 1
 
 
 @pytest.mark.parametrize("dtype", ["<f4", ">f4"])

@@ -36,5 +36,6 @@ def test_heads_of_a_chunk_are_searched_together(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("cqs.sources.by_head._MOST_KEPT", 0)
     monkeypatch.setattr(not_finite, "_USUALLY_READ", 3 * 70 * 4)
     rows = not_finite.RowsNotFinite(HeadReader(open_input("out", Stored())))
-    assert [(*head, row) for head in np.ndindex(2, 5) for row in rows.of(head)] == [(0, 1, 61), (1, 4, 99)]
+    found = [(*head, row) for head in np.ndindex(2, 5) for row in rows.added_to(head, np.arange(0))]
+    assert found == [(0, 1, 61), (1, 4, 99)]
     assert reads == [0, 60] * 4

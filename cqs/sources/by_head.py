@@ -1,5 +1,6 @@
 """Reading an input one head at a time, without decompressing its chunks again for each head and each row."""
 
+from collections.abc import Iterator
 from math import prod
 
 import numpy as np
@@ -29,6 +30,7 @@ class HeadReader:
         self.shape = tuple(whole.shape[-2:])  # of a head
         self._keeps = bool(stored) and prod((*self.chunk[:-1], *self.shape)) <= _MOST_KEPT
         self._kept: dict[Index, Floats] = {}
+        self._put_aside: dict[Index, tuple[Integers, Floats]] = {}  # by the last `scan`
 
     def first_of_chunk(self, head: Index) -> Index:
         """Return the first of the heads that are kept together with a head. Read heads in this order."""
@@ -40,10 +42,25 @@ class HeadReader:
             part: Floats = self._whole.read(head, start, stop)
             return part
         first = self.first_of_chunk(head)
-        of_head: Floats = self.tokens_of_chunk(first, start, stop)[*np.subtract(head, first)]
+        of_head: Floats = self._tokens_of_chunk(first, start, stop)[*np.subtract(head, first)]
         return of_head
 
-    def tokens_of_chunk(self, first: Index, start: int, stop: int) -> Floats:
+    def scan(self, head: Index, step: int, wanted: Integers) -> Iterator[tuple[int, Floats]]:
+        """Yield all tokens of the heads that share a `chunk` with a head, in steps, each with its start.
+
+        Its `wanted` rows, in increasing order, are put aside for `rows` unless they are too many.
+        """
+        place, (n_tokens, width) = np.mod(head, self.chunk[:-1]), self.shape
+        first, wanted = tuple(np.subtract(head, place).tolist()), wanted[: _MOST_KEPT // max(width, 1)]
+        aside = np.empty((len(wanted), width), self._whole.dtype)
+        for start in range(0, n_tokens, step):
+            tokens = self._tokens_of_chunk(first, start, min(start + step, n_tokens))
+            here = slice(*np.searchsorted(wanted, [start, start + step]))
+            aside[here] = tokens[*place][wanted[here] - start]
+            yield start, tokens
+        self._put_aside = {head: (wanted, aside)}
+
+    def _tokens_of_chunk(self, first: Index, start: int, stop: int) -> Floats:
         """Return consecutive tokens of all heads of a `chunk`, given its first head."""
         axes = zip(first, self.chunk, self._whole.shape, strict=False)
         lead = tuple(slice(i, min(i + n, end)) for i, n, end in axes)
@@ -59,6 +76,10 @@ class HeadReader:
         """Return the tokens with some increasing numbers, with one read for consecutive ones, or those of a chunk."""
         if len(numbers) == 0:
             return self.tokens(head, 0, 0)
+        if head in self._put_aside:
+            wanted, aside = self._put_aside[head]
+            if np.isin(numbers, wanted, kind="sort").all():
+                return aside[np.searchsorted(wanted, numbers)]
         step = min(self.chunk[-1], max(_MOST_KEPT // max(self.shape[-1], 1), 1))
         is_apart = np.diff(numbers) > 1 if step == 1 else np.diff(numbers // step) > 0
         runs = np.split(numbers, np.flatnonzero(is_apart) + 1)

@@ -9,7 +9,7 @@ __all__ = ["copy_permissions"]
 
 
 def copy_permissions(old: Path, new: Path) -> None:
-    """Give a file or directory the group and mode of another. Nothing happens without that, or without permissions."""
+    """Give a file or directory the group and mode of another. Do nothing if there is none, or the system cannot."""
     with suppress(OSError):
         status = old.stat()
         mode = status.st_mode & (0o777 | stat.S_ISGID) | 0o700 if new.is_dir() else status.st_mode & 0o777 | 0o600

@@ -189,8 +189,7 @@ class _BackwardPass:
         p, kv_head = self.forward.problem, self.forward.kv_head(head)
         edges = edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
         critical = np.union1d(border_rows(p.n_queries, self.sample.workers, self.sample.plan), edges)
-        critical = np.union1d(critical, self._not_finite["dq"].of(head))
-        for numbers in self.sample.drawn(p.n_queries, critical, rng):
+        for numbers in self.sample.drawn(p.n_queries, critical, rng, partial(self._not_finite["dq"].added_to, head)):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
             (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
@@ -204,8 +203,8 @@ class _BackwardPass:
         masks = [p.mask.at(head) for head in (heads[:1] if p.mask.is_shared else heads)]
         edges = np.concatenate([edge_keys(mask, p.n_queries, p.n_keys) for mask in masks])
         critical = np.union1d(border_keys(p.n_keys, self.sample.workers, self.sample.plan), edges)
-        critical = np.concatenate([critical, *(self._not_finite[name].of(kv_head) for name in ("dk", "dv"))])
-        for numbers in self.sample.drawn(p.n_keys, critical, rng):
+        additions = [partial(self._not_finite[name].added_to, kv_head) for name in ("dk", "dv")]
+        for numbers in self.sample.drawn(p.n_keys, critical, rng, *additions):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
             sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), given, n)

@@ -25,19 +25,18 @@ class RowsNotFinite:
         self._step = min(n_chunks * n_tokens, max(_MOST_READ // per_token, 1))
         self._found: dict[Head, dict[Head, Integers]] = {}  # by the first head of a chunk, and the place in it
 
-    def of(self, head: Head) -> Integers:
-        """Return some of them: the ends of their runs, so that a long run, as of padding, hides no other."""
+    def added_to(self, head: Head, rows: Integers) -> Integers:
+        """Add some to the sorted rows of a head: the ends of their runs, so that a long run hides no other."""
         place = tuple(i % n for i, n in zip(head, self._heads, strict=True))
         first = tuple(i - j for i, j in zip(head, place, strict=True))
         if first not in self._found:
-            self._found[first] = self._searched(first)
-        return self._found[first].get(place, np.empty(0, np.int64))
+            self._found[first] = self._searched(head, rows)
+        return np.union1d(rows, self._found[first].get(place, rows))
 
-    def _searched(self, first: Head) -> dict[Head, Integers]:
-        n_rows = self._result.shape[0]
+    def _searched(self, head: Head, wanted: Integers) -> dict[Head, Integers]:
         found: dict[Head, list[Integers]] = {}
-        for start in range(0, n_rows, self._step):
-            is_finite = np.isfinite(self._result.tokens_of_chunk(first, start, min(start + self._step, n_rows)))
+        for start, tokens in self._result.scan(head, self._step, wanted):
+            is_finite = np.isfinite(tokens)
             for place in map(tuple, np.argwhere(~is_finite.all(axis=(-2, -1))).tolist()):
                 found.setdefault(place, []).append(start + _some(_ends_of_runs(~is_finite[place].all(axis=-1))))
         return {place: _some(np.concatenate(parts)) for place, parts in found.items()}

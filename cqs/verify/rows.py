@@ -98,7 +98,7 @@ def verify_rows(
     not looked for beyond four million queries, nor in arrays and functions beyond four million pairs. Errors in the
     division into tiles, such as a missing tile, a duplicate, or a border that is off by one, show at these rows and at
     the borders of groups. The whole output is searched for NaN and infinity, and up to 64 such rows of a head are
-    checked too. For long heads, that takes one more pass over its file.
+    checked too.
     """
     check_report(report)
     with opened_pass(
@@ -124,8 +124,8 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
     p, heads = forward.problem, forward.heads
     borders = border_rows(p.n_queries, sample.workers, sample.plan)
     not_finite = [RowsNotFinite(forward.out)]
-    if forward.lse is not None:
-        not_finite.append(RowsNotFinite(HeadReader(ArrayInput(forward.lse[..., None]))))
+    if forward.lse is not None:  # first, so that the rows that it adds are known when the output is read
+        not_finite.insert(0, RowsNotFinite(HeadReader(ArrayInput(forward.lse[..., None]))))
 
     def checked(n: int) -> list[Verification]:
         rng = np.random.default_rng(sample.seed)
@@ -133,8 +133,7 @@ def verified_output(forward: ForwardPass, sample: Sample, report: Report) -> Ver
         n_checked = 0
         for i, head in enumerate(heads):
             critical = np.union1d(borders, edge_rows(p.mask.at(head), p.n_queries, p.n_keys))
-            critical = np.concatenate([critical, *(x.of(head) for x in not_finite)])
-            for rows in sample.drawn(p.n_queries, critical, rng):
+            for rows in sample.drawn(p.n_queries, critical, rng, *(partial(x.added_to, head) for x in not_finite)):
                 judgements.append(_judged(forward, head, rows, n))
                 n_checked += len(rows)
             report(i + 1, len(heads))

@@ -1,6 +1,6 @@
 """The rows that are checked: the first, the last, random ones, and those where errors are likely."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -47,14 +47,21 @@ class Sample:
         step = min(_MOST_ROWS, max(_MOST_NUMBERS // max(problem.width, problem.value_width, 1), 1))
         return cls(n_rows, seed, workers, plan, step)
 
-    def drawn(self, n: int, critical: Integers, rng: "np.random.Generator") -> Iterator[Integers]:
-        """Choose some of n rows, sort them, and yield them in parts that take little memory."""
+    def drawn(
+        self, n: int, critical: Integers, rng: "np.random.Generator", *additions: Callable[[Integers], Integers]
+    ) -> Iterator[Integers]:
+        """Choose some of n rows, sort them, and yield them in parts that take little memory.
+
+        Unless all are chosen, each of the `additions` gets the rows, and returns them with more.
+        """
         if self.n_rows is None or self.n_rows >= n:
             rows = np.arange(n)
         else:
             ends = [0, n - 1][: self.n_rows]
             drawn = 1 + rng.choice(n - 2, self.n_rows - len(ends), replace=False)
             rows = np.unique(np.concatenate([ends, drawn, critical])).astype(np.int64)
+            for with_more in additions:
+                rows = with_more(rows)
         return (rows[first : first + self.step] for first in range(0, len(rows), self.step))
 
 
