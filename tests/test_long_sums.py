@@ -52,6 +52,17 @@ def test_many_small_weights_beside_a_large_one_add_up(name: str, S: int, sink: i
     assert abs(error).max() <= 64 * np.finfo(dtype).eps
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("S", [250, 1000, 4096])
+@pytest.mark.parametrize("name", NAMES)
+def test_the_weights_of_a_repeated_key_add_up(name: str, S: int, dtype: str) -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = (rng.standard_normal((1, n, 16), dtype) for n in (32, 1, S))
+    k = k.repeat(S, axis=1)
+    out, lse = cqs.attention(q, k, v, kernel=name, return_lse=True)
+    assert_exact(out, q, k, v, lse=lse)
+
+
 def test_equal_terms_add_up_in_the_compiled_gradient_of_a_query() -> None:
     S = 1000 * 3072
     q, k, v = np.zeros((1, 16, 1), np.float32), np.full((1, S, 1), 0.7, np.float32), np.zeros((1, S, 1), np.float32)

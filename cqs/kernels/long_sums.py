@@ -1,4 +1,4 @@
-"""Sums of the NumPy kernel over many blocks of keys, whose error does not grow with the number of blocks.
+"""Sums of the NumPy kernel over many keys, whose error does not grow with the number of keys.
 
 Each addition to a running sum is rounded, and similar terms are all rounded in the same direction. That happens where
 one key has most of the weight and millions share the rest. So sums start again every few blocks, and those of earlier
@@ -10,9 +10,23 @@ import numpy as np
 from cqs.kernels.weighted_sum import are_finite
 from cqs.types import Floats
 
-__all__ = ["EarlierSums"]
+__all__ = ["EarlierSums", "row_sums"]
 
 _FOLD_BLOCKS = 16  # blocks that are summed plainly
+_SHORT_ROW, _LONG_ROW = 1024, 4096  # bytes; see `row_sums`
+
+
+def row_sums(weights: Floats) -> Floats:
+    """Sum `(*, R, C)` over the last axis, in the fastest way that loses only a few ulp if all terms are equal.
+
+    With AVX2, OpenBLAS keeps 32 bytes of partial sums for a row of a matrix, and 128 for a dot product. They get at most
+    32 terms each. NumPy adds in pairs, at less than half of the speed.
+    """
+    n_bytes = weights.shape[-1] * weights.itemsize
+    if n_bytes > _LONG_ROW:
+        return np.asarray(weights.sum(axis=-1))
+    product = np.matmul if n_bytes <= _SHORT_ROW else np.vecdot
+    return np.asarray(product(weights, np.ones(weights.shape[-1], weights.dtype)))
 
 
 class EarlierSums:

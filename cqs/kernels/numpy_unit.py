@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from cqs.kernels.long_sums import EarlierSums
+from cqs.kernels.long_sums import EarlierSums, row_sums
 from cqs.kernels.weighted_sum import are_finite, sum_of_not_finite
 from cqs.partial import log_sum
 from cqs.types import Booleans, Floats
@@ -125,7 +125,7 @@ def _optimistic(load: LoadBlock, n_blocks: int, work: UnitBuffers, is_masked: bo
         weights, values = load(n)
         is_blind = _still_blind(is_blind, weights)
         _exponentiate(weights, values)
-        sums = weights @ np.ones(weights.shape[-1], out.dtype)  # row sums by BLAS, which is faster
+        sums = row_sums(weights)
         if n == 0:
             total, earlier = sums, EarlierSums(sums, out, product)
             _weigh(weights, values, out, product)
@@ -218,7 +218,7 @@ def _running_maximum(
         weights -= shift[..., None]
         _exponentiate(weights, values)
         total *= rescale
-        total += weights @ np.ones(weights.shape[-1], out.dtype)
+        total += row_sums(weights)
         out *= rescale[..., None]
         earlier.rescale(rescale)
         if is_careful:
