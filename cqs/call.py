@@ -130,7 +130,7 @@ def prepare_call(
         _refuse_overlaps(out, target, problem, bias)
         on_gpu = backend == "cupy" or devices is not None
         options = Setting(
-            output=target.kind, output_dtype=target.dtype, keeps_lse=return_lse, keeps_results=job is not None,
+            output=target.kind, output_dtype=target.dtype, keeps_lse=bool(return_lse), keeps_results=job is not None,
             changes_scores=scores is not None, has_sink_logits=logits is not None,
             only_caps_and_biases=scores is not None and score_mod is None,
         )  # fmt: skip

@@ -9,6 +9,7 @@ from time import perf_counter
 from typing import cast
 
 from cqs.backend.arrays import concat_rows, dtype_of, is_out_of_memory, namespace_of
+from cqs.errors import ShapeError
 from cqs.events import Emit, TaskRetried, TileDone
 from cqs.feeds import Direct, Feed
 from cqs.kernel_events import kernel_events
@@ -17,12 +18,12 @@ from cqs.kernels.in_place import attend_in_place
 from cqs.kernels.registry import merge_for
 from cqs.masks import Coverage, Mask
 from cqs.partial import Partial, RowRuns, clear, copy_into, merge_into
-from cqs.problem import AttentionProblem
+from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Bundle, Grain, Group, Strip, Task, divide
 from cqs.schedule.gathering import steps_of
 from cqs.schedule.task import Read, parts_of
 from cqs.scores import Scores
-from cqs.sources import Source
+from cqs.sources import InputSource, Source
 from cqs.types import Array
 
 __all__ = ["Computation", "joined"]
@@ -202,6 +203,8 @@ class Computation:
 
     def _attend(self, task: Task, bundle: Bundle, queries: list[Array], chunks: list[KeyChunk]) -> Partial:
         """Call the kernel."""
+        if not isinstance(self.source, InputSource):  # which checks each read
+            _check_inputs(self.problem, task, bundle, queries, chunks)
         with kernel_events(self.emit, task, bundle, queries[0].shape[:-2]):
             return attend_per_head(
                 self.attend,
@@ -221,6 +224,21 @@ class Computation:
             self.attend, q, keys, scale=self.problem.scale, region=region, threads=self.threads,
             block_bytes=block_bytes, heads=task.heads,
         )  # fmt: skip
+
+
+def _check_inputs(
+    p: AttentionProblem, task: Task, bundle: Bundle, queries: list[Array], chunks: list[KeyChunk]
+) -> None:
+    """Raise a `ShapeError` unless a source has returned the arrays that it was asked for."""
+    *batch, H, G = (
+        (*p.batch, p.n_heads, p.n_kv_heads) if task.heads is None else (*task.heads.shape, len(task.heads.keys))
+    )
+    due = [(H, len(strip.query), p.width) for strip in bundle.strips]
+    due += [(G, len(key), width) for key in bundle.keys for width in (p.width, p.value_width)]
+    for x, shape in zip(chain(queries, *chunks), due, strict=True):
+        if tuple(x.shape) != (*batch, *shape) or dtype_name(x) != p.dtype:
+            rule, got = f"return {(*batch, *shape)} of {p.dtype}", f"{tuple(x.shape)} of {dtype_name(x)}"
+            raise ShapeError.of("source", rule, got, "it must select the tokens and heads that it is asked for")
 
 
 def _trimmed(mask: Mask, rows: range, keys: range) -> range:
@@ -257,7 +275,7 @@ def _rows_of(partial: Partial, bundle: Bundle) -> Sequence[Partial]:
 
 def _of_strip(task: Task, strip: Strip) -> Task:
     """Return a task that consists of one strip of another."""
-    return Task(task.index, (Bundle((strip,), strip.keys, frozenset()),), task.heads)
+    return Task(task.index, (Bundle.of([strip]),), task.heads)
 
 
 def _let_go(feed: Feed, groups: list[Array]) -> None:

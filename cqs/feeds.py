@@ -65,6 +65,8 @@ class Direct:
         start = 0.0 if self._emit is None else perf_counter()
         read_group = self._source.queries if read.what == "queries" else self._source.keys
         groups: Loaded = read_group(read.group) if read.heads is None else read_group(read.group, read.heads)
+        if type(groups) is tuple:
+            groups = KeyChunk(*groups)
         if self._emit is not None:
             self._emit(BytesRead(task=task, start=start, what=read.what, n_bytes=n_bytes_of(groups)))
         return groups

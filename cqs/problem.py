@@ -15,6 +15,7 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.conversion import as_mask
+from cqs.masks.samples import check_subclasses
 from cqs.types import Array, DType
 from cqs.units import shortened
 
@@ -110,7 +111,7 @@ class AttentionProblem:
         dtypes = {name: dtype_name(array) for name, array in arrays.items()}
         _check_dtypes(dtypes)
         (*batch, H, T, D), (*_, G, S, _), (*_, E) = shapes.values()
-        return cls(
+        problem = cls(
             batch=tuple(batch),
             n_heads=H,
             n_kv_heads=G,
@@ -122,6 +123,8 @@ class AttentionProblem:
             scale=_checked_scale(scale, D),
             mask=_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S),
         )
+        check_subclasses(problem.mask, (*batch, H), T, S)
+        return problem
 
     @property
     def input_shapes(self) -> dict[str, tuple[int, ...]]:

@@ -155,10 +155,9 @@ class Tiler:
             assert isinstance(self._output, ArrayOutput)
             return OutputSums(merge, self._xp, Partial(self._output.array, *self._log_sums))
         if self._plan.setting.is_spilled and not self._plan.setting.devices:
-            path = getattr(self._output, "path", None)
-            return FileSums(
-                merge, problem.out_shape, np.dtype(problem.accumulator_dtype), path and str(Path(path).parent)
-            )
+            path = getattr(self._output, "path", None)  # in an output of the caller, it may be a URL or a name
+            folder = str(path.parent) if isinstance(path, Path) and path.parent.is_dir() else None
+            return FileSums(merge, problem.out_shape, np.dtype(problem.accumulator_dtype), folder)
         return MemorySums(merge, self._xp, problem.out_shape, self._dtype, self._device)
 
     def _merge(self, result: TaskResult) -> None:

@@ -38,6 +38,8 @@ _PID = 1  # the same for all lanes, so that they are shown together
 class Counters:
     """Totals over the events of a run. Sizes in bytes have the same names as in `Plan.traffic`, which predicts them.
 
+    Bytes are only counted for attention itself, not for gradients and maps.
+
     Parameters
     ----------
     n_tasks, n_tiles, n_retries : int
@@ -233,7 +235,7 @@ class TraceFile:
 
     def _write(self, entry: dict[str, Any], first: bool = False) -> None:
         try:
-            self._file.write(("[\n" if first else ",\n") + json.dumps(entry, separators=(",", ":")))
+            self._file.write(("[\n" if first else ",\n") + json.dumps(entry, separators=(",", ":"), default=int))
         except OSError as error:
             self._failure = error
 

@@ -19,7 +19,7 @@ from cqs.kernels import KERNELS, Attend
 from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.schedule import Grain, Plan, Task, Tile
+from cqs.schedule import Bundle, Grain, Plan, Task, Tile
 from cqs.scores import Scores
 from cqs.scores.biases import numbers_of, with_numbers
 from cqs.sources import ArraySource, Input, InputSource, Source, like_of
@@ -203,6 +203,11 @@ class Worker:
         """Refuse what is not a task, and a task that needs tokens which the problem does not have."""
         if not isinstance(task, Task):
             raise OptionError.of("task", "be a `Task`", type(task).__name__, "take one of a plan, as in `plan.task(0)`")
+        if not all(map(_is_well_formed, task.bundles)):
+            rule = "have bundles with the tiles of their strips, in disjoint groups that ascend from token 0 or later"
+            raise OptionError.of(
+                "task", rule, task, "make each by `Bundle.of(strips)`, of sorted strips that have keys"
+            )
         sizes = self.problem.n_queries, self.problem.n_keys
         ends = [(bundle.strips[-1].query.stop, bundle.keys[-1].stop) for bundle in task.bundles]
         if any(end[0] > sizes[0] or end[1] > sizes[1] for end in ends):
@@ -230,6 +235,17 @@ class Worker:
         with plain_arithmetic():
             partials = joined(task, [(part.task, part.partials) for part in parts])
         return TaskResult(task, partials, changes_scores=self.scores is not None, signature=self._signature)
+
+
+def _is_well_formed(bundle: Bundle) -> bool:
+    """Whether the groups of a bundle are in order, and it has as many tiles as its strips. To compare each is slow."""
+    for groups in ([strip.query for strip in bundle.strips], bundle.keys):
+        ends = [end for group in groups for end in (group.start, group.stop)]
+        if not ends or ends[0] < 0 or ends != sorted(ends):
+            return False
+    return sum(len(strip.keys) for strip in bundle.strips) + len(bundle.foreign) == len(bundle.strips) * len(
+        bundle.keys
+    )
 
 
 def _corners(tiles: Iterable[Tile]) -> dict[tuple[int, int], int]:

@@ -3,6 +3,7 @@
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import array_api_strict
@@ -12,9 +13,10 @@ from problems import ON_NUMPY
 
 import cqs
 from cqs.errors import ShapeError, SourceError
-from cqs.kernels import KeyChunk
+from cqs.kernels import KERNELS, KeyChunk, Region
 from cqs.scores import Scores
 from cqs.sources import NpyInput
+from cqs.testing import assert_exact
 
 X = np.random.default_rng(0).standard_normal((1, 2, 100, 8), np.float32)
 WRONG = {"dtype": X.astype(np.float64), "tokens": X[:, :, :97], "heads": X[:, :1], "width": X[..., :4]}
@@ -53,17 +55,26 @@ def test_an_input_must_return_arrays_of_numpy() -> None:
 def test_the_compiled_kernel_refuses_chunks_that_do_not_fit(fault: str, which: str) -> None:
     pytest.importorskip("numba")
 
-    class Source:
-        def queries(self, group: Any, heads: Any = None) -> np.ndarray:
-            return X
-
-        def keys(self, group: Any, heads: Any = None) -> KeyChunk:
-            is_alike = which == "both" and fault != "heads"  # a single key head is valid
-            return KeyChunk(WRONG[fault], WRONG[fault] if is_alike else X)
-
-    plan = cqs.plan(X, X, X, workers=1, kernel="numba")
+    is_alike = which == "both" and fault != "heads"  # a single key head is valid
+    chunk = KeyChunk(WRONG[fault], WRONG[fault] if is_alike else X)
     with pytest.raises(ShapeError, match="`chunks` must have keys and values that fit"):
-        cqs.Worker.of(plan, Source()).run(plan.task(0))
+        KERNELS["numba"].attend(X, [chunk], scale=1, region=Region.whole(100, 100))
+
+
+@pytest.mark.parametrize("fault", WRONG)
+@pytest.mark.parametrize("which", ["q", "k", "v", "kv"])
+@pytest.mark.parametrize("kernel", ON_NUMPY)
+def test_a_source_must_return_what_it_is_asked_for(kernel: str, which: str, fault: str) -> None:
+    q, k, v = (WRONG[fault] if name in which else X for name in "qkv")
+    source = SimpleNamespace(queries=lambda group: q, keys=lambda group: KeyChunk(k, v))
+    plan = cqs.plan(X, X, X, workers=1, kernel=kernel)
+    with pytest.raises(ShapeError, match=r"`source` must return \(1, 2, 100, 8\) of float32, got"):
+        cqs.Worker.of(plan, source).run(plan.task(0))
+
+
+def test_a_source_may_return_keys_and_values_as_a_plain_tuple() -> None:
+    source, plan = SimpleNamespace(queries=lambda group: X, keys=lambda group: (X, -X)), cqs.plan(X, X, X, workers=1)
+    assert_exact(cqs.Worker.of(plan, source).run(plan.task(0)).partials[0].out, X, X, -X)
 
 
 def test_a_worker_refuses_the_scores_of_another_problem() -> None:

@@ -164,7 +164,7 @@ def attention_backward(
     progress : bool or callable, optional
         As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks).
     on_event : callable, optional
-        Function that is called with every `cqs.events.Event`.
+        Function that is called with the `cqs.events.Event` of each task and kernel call. Reads are not reported.
 
     Returns
     -------

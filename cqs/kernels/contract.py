@@ -44,7 +44,7 @@ class KeyChunk(NamedTuple):
 
 
 def check_chunks(q: Array, chunks: Sequence[KeyChunk], region: Region | None) -> None:
-    """Raise a `ShapeError` unless the arguments of a kernel fit together. Those from a `Source` of a user may not."""
+    """Raise a `ShapeError` unless the arguments of a kernel fit together. Compiled loops rely on that."""
     lead, E = (*q.shape[:-3], chunks[0].k.shape[-3]), chunks[0].v.shape[-1]
     fits = all(
         k.dtype == v.dtype == q.dtype and k.shape == (*lead, v.shape[-2], q.shape[-1]) and v.shape == (*k.shape[:-1], E)
@@ -53,7 +53,7 @@ def check_chunks(q: Array, chunks: Sequence[KeyChunk], region: Region | None) ->
     sizes = q.shape[-2], sum(k.shape[-2] for k, _ in chunks)
     if not fits or (region is not None and sizes != (region.n_rows, region.n_columns)):
         got = ", ".join(f"{x.shape} of {x.dtype}" for x in (q, *(x for chunk in chunks for x in chunk)))
-        remedy = "a source must return all tokens of a group, of the problem's dtype"
+        remedy = "give all tokens of the region, in one dtype"
         raise ShapeError.of("chunks", "have keys and values that fit the queries and the region", got, remedy)
 
 

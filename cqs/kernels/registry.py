@@ -1,7 +1,7 @@
 """The table of kernels, and what each of them cannot do. Used by `kernel="auto"` and by the tests."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn
 
@@ -76,7 +76,7 @@ class _Kernels(dict[str, Kernel]):
 
 
 def _unknown(name: object) -> OptionError:
-    rule = f"be auto or one of {', '.join(kernel.name for kernel in _TABLE)}"
+    rule = f"be auto or one of {', '.join(KERNELS)}"
     return OptionError.of("kernel", rule, repr(name), "'auto' picks the fastest")
 
 
@@ -121,4 +121,4 @@ def choose_kernel(name: str, request: Request) -> tuple[Kernel, tuple[tuple[str,
     refusal = kernel.refusal(request)
     if refusal is not None:
         raise OptionError.of("kernel", "support this call", f"{name!r}: {refusal}", "use kernel='auto'")
-    return kernel, ()
+    return replace(kernel, name=name), ()  # workers look it up by its name, and a copy may have that of another

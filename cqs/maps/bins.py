@@ -119,6 +119,6 @@ def block_index(rows: Integers, columns: Integers) -> tuple[Any, Any]:
 
 def _whole(n: Any) -> int:
     """Return an integer; raise TypeError for other types, including bool."""
-    if isinstance(n, bool | np.bool_):
+    if isinstance(n, bool | np.bool_) or getattr(n, "ndim", 0) > 0:  # PyTorch takes a tensor with one element
         raise TypeError
     return operator.index(n)

@@ -99,7 +99,7 @@ def attention_map(
         As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks). If `lse` is
         computed here, that has a bar of its own, and its tasks are not counted.
     on_event : callable, optional
-        Function that is called with every `cqs.events.Event`.
+        Function that is called with the `cqs.events.Event` of each task and kernel call. Reads are not reported.
 
     Returns
     -------

@@ -132,7 +132,9 @@ class Mask(Combinable, ABC):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle, as an array `(rows, cols)`."""
-        return self.visible(np.arange(rows.start, rows.stop)[:, None], np.arange(cols.start, cols.stop))
+        queries, keys = np.arange(rows.start, rows.stop), np.arange(cols.start, cols.stop)
+        seen, shape = self.visible(queries[:, None], keys), (len(queries), len(keys))
+        return seen if seen.shape == shape else np.broadcast_to(seen, shape).copy()
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Return how much of the rectangle of queries `rows` and keys `cols` is visible, over all heads."""
@@ -257,7 +259,11 @@ class Mask(Combinable, ABC):
         ends = np.broadcast_to(np.array([cols.start, cols.stop]), (len(queries), 2))
         cuts = np.sort(np.concatenate([cuts, ends], axis=1), axis=1)
         starts, stops = cuts[:, :-1], cuts[:, 1:]
-        return starts, stops, (starts < stops) & self.visible(queries[:, None], starts)
+        return (
+            starts,
+            stops,
+            (starts < stops) & self.visible(queries[:, None], np.minimum(starts, max(cols.stop - 1, 0))),
+        )
 
     def _rows_at_once(self, query: Integers) -> int:
         """Return for how many rows segments are computed together, given one of them."""

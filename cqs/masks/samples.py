@@ -1,4 +1,4 @@
-"""Samples of what the functions in a mask answer, to notice if these change between two uses."""
+"""Samples of what the functions in a mask answer, to notice if these change or contradict each other."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -7,6 +7,7 @@ from math import gcd, prod
 
 import numpy as np
 
+from cqs.errors import OptionError
 from cqs.functions.probing import some_tokens
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.arbitrary import Predicate
@@ -14,9 +15,10 @@ from cqs.masks.mask import Mask
 from cqs.masks.runs import merged
 from cqs.types import Integers
 
-__all__ = ["parts_of_caller", "sample_of", "some_heads", "some_pairs"]
+__all__ = ["check_subclasses", "parts_of_caller", "sample_of", "some_heads", "some_pairs"]
 
 _MOST_HEADS = 8
+_MOST_EDGES, _NEAR = 4, 16  # edges of a query that are tried, and keys on each side of them
 _WHOLE_ROWS, _QUERIES_OF_A_ROW = 8, 64  # at most one row in 64 is evaluated, so that this takes little time
 _PAIRS_AT_ONCE = 2048  # so few that PyTorch uses one thread: their number may change last bits
 
@@ -26,6 +28,28 @@ def parts_of_caller(mask: object) -> list[Mask]:
     if isinstance(mask, Predicate) or (isinstance(mask, Mask) and not type(mask).__module__.startswith("cqs.")):
         return [mask]
     return [part for operand in operands_of(mask) for part in parts_of_caller(operand)]
+
+
+def check_subclasses(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> None:
+    """Raise an `OptionError` if a class of the caller in a bound mask contradicts its `visible` in one of 3 rows."""
+    for part in parts_of_caller(mask) if prod((*heads, n_queries, n_keys)) else ():
+        if not isinstance(part, Predicate):
+            for query in {0, n_queries // 2, n_queries - 1}:
+                _check_row(part.at((0,) * len(heads)), query, n_keys)
+
+
+def _check_row(mask: Mask, query: int, n_keys: int) -> None:
+    name, queries = type(mask).__name__, np.array([query])
+    edges = mask.edges(queries)[0, :_MOST_EDGES] if mask.has_edges else ()
+    for key in set(np.clip([query, *edges], 0, n_keys).astype(int).tolist()):
+        keys = range(max(key - _NEAR, 0), min(key + _NEAR, n_keys))
+        seen = np.broadcast_to(mask.visible(queries[:, None], np.array(keys)), (1, len(keys)))
+        if seen.dtype != bool:
+            raise OptionError.of("mask", "return booleans", f"{seen.dtype} from `{name}.visible`", "compare with 0")
+        if (n := mask.count(range(query, query + 1), keys)) != seen.sum():
+            got = f"{name}, whose query {query} sees {seen.sum()} of keys {keys[0]}..{keys[-1]}, but {n} by the others"
+            remedy = "an edge is the first key after a change; to alter a built-in mask, write `mask & Predicate(f)`"
+            raise OptionError.of("mask", "have a `visible` that agrees with its other methods", got, remedy)
 
 
 def some_heads(shape: tuple[int, ...]) -> list[tuple[int, ...]]:

@@ -91,7 +91,7 @@ def bundled(strips: Iterable[Strip], most_rows: int | None = None) -> Iterator[B
     else:
         runs = _by_rows(rows, most_rows)
     for run in runs:
-        yield _bundle(strips[run.start : run.stop])
+        yield Bundle.of(strips[run.start : run.stop])
 
 
 def _by_rows(rows: Sequence[int], most_rows: int) -> list[range]:
@@ -104,18 +104,6 @@ def _by_rows(rows: Sequence[int], most_rows: int) -> list[range]:
 
 def _between(cuts: Sequence[int], n: int) -> list[range]:
     return [range(*pair) for pair in pairwise([*cuts, n])] if n else []
-
-
-def _bundle(strips: Sequence[Strip]) -> Bundle:
-    if len(strips) == 1:  # the usual case if there are many workers
-        return Bundle(tuple(strips), strips[0].keys, frozenset())
-    keys_of_strips = [{(key.start, key.stop): key for key in strip.keys} for strip in strips]  # tokens identify a group
-    columns = {place: key for keys in keys_of_strips for place, key in keys.items()}
-    places = sorted(columns)
-    foreign = frozenset(
-        (i, j) for i, keys in enumerate(keys_of_strips) for j, place in enumerate(places) if place not in keys
-    )
-    return Bundle(tuple(strips), tuple(columns[place] for place in places), foreign)
 
 
 def bundles_of(strips: Iterable[Strip], mask: Mask, is_trimmed: bool, most_rows: int | None) -> tuple[Bundle, ...]:

@@ -1,10 +1,10 @@
 """The values that a plan is made of: groups of tokens, tiles, strips, bundles and tasks. Integers, never arrays."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate, pairwise, starmap
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Self
 
 from cqs.units import plural, shortened
 
@@ -42,7 +42,7 @@ class Group:
         return range(self.start, self.stop)
 
 
-@lru_cache(maxsize=1024)  # tasks share their groups
+@lru_cache(maxsize=1024, typed=True)  # tasks share their groups, but not with a caller who gives floats
 def group(index: int, n_groups: int, n_tokens: int) -> Group:
     """Return one of the `n_groups` groups that divide `n_tokens` tokens as evenly as possible.
 
@@ -102,7 +102,7 @@ class Strip:
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """Strips that share one kernel call; see `cqs.schedule.bundling` for how they are chosen.
+    """Strips that share one kernel call; see `cqs.schedule.bundling` for how they are chosen, and `Bundle.of`.
 
     Parameters
     ----------
@@ -117,6 +117,22 @@ class Bundle:
     strips: tuple[Strip, ...]
     keys: tuple[Group, ...]
     foreign: frozenset[tuple[int, int]]
+
+    @classmethod
+    def of(cls, strips: Sequence[Strip]) -> Self:
+        """Return the bundle of strips that are in token order. Their key groups must be equal or disjoint.
+
+        >>> a, b = group(0, 2, 10), group(1, 2, 10)
+        >>> Bundle.of([Strip(a, (a,)), Strip(b, (a, b))]).foreign
+        frozenset({(0, 1)})
+        """
+        if len(strips) == 1:  # the usual case if there are many workers
+            return cls(tuple(strips), strips[0].keys, frozenset())
+        of_strips = [{(key.start, key.stop): key for key in strip.keys} for strip in strips]  # tokens identify a group
+        columns = {place: key for keys in of_strips for place, key in keys.items()}
+        places = sorted(columns)
+        foreign = ((i, j) for i, keys in enumerate(of_strips) for j, place in enumerate(places) if place not in keys)
+        return cls(tuple(strips), tuple(columns[place] for place in places), frozenset(foreign))
 
     @property
     def shape(self) -> tuple[int, int]:

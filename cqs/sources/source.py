@@ -62,8 +62,8 @@ class Input(Protocol):
         Returns
         -------
         array of NumPy, `(*, stop - start, width)`
-            The tokens, where `*` are the leading axes that indexing with `lead` leaves. The caller neither modifies nor
-            keeps the array.
+            The tokens, where `*` are the leading axes that indexing with `lead` leaves. The caller does not modify the
+            array, but uses it while it reads others, so later reads must not reuse its memory.
 
         Raises
         ------

@@ -1,0 +1,145 @@
+"""Kernels, tasks, masks and outputs that users write: right ones work, and usual mistakes are refused."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from problems import ON_NUMPY
+
+import cqs
+from cqs.errors import OptionError
+from cqs.kernels import KERNELS
+from cqs.masks import Causal, Mask, SlidingWindow
+from cqs.schedule import Bundle, Strip, Task, group
+from cqs.testing import assert_exact
+from cqs.trace import TraceFile
+
+N = 120
+X = np.random.default_rng(0).standard_normal((2, N, 8), np.float32)
+A, B, C = (group(i, 3, N) for i in range(3))
+IDS = np.arange(N) // 50
+
+
+def run(task: Task, **options: Any) -> Any:
+    return cqs.Worker.of(cqs.plan(X, X, X), cqs.ArraySource(X, X, X), **options).run(task)
+
+
+def test_a_kernel_runs_by_the_name_that_it_has_in_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    def attend(q: np.ndarray, chunks: Any, **options: Any) -> cqs.Partial:
+        return cqs.Partial(np.full_like(q, 7), np.zeros_like(q[..., 0]))
+
+    monkeypatch.setitem(KERNELS, "mine", replace(KERNELS["numpy"], attend=attend))
+    assert (cqs.attention(X, X, X, kernel="mine") == 7).all()
+    with pytest.raises(OptionError, match="reference, mine, got 'mien'"):
+        cqs.attention(X, X, X, kernel="mien")
+
+
+def test_each_strip_of_a_bundle_sees_only_its_own_keys() -> None:
+    strips = Strip(B, (A,)), Strip(C, (B,))
+    for strip, found in zip(strips, run(Task(0, (Bundle.of(strips),))).partials, strict=True):
+        keys = X[:, strip.keys[0].tokens]
+        assert_exact(found.out, X[:, strip.query.tokens], keys, keys)
+
+
+MALFORMED = {
+    "more tiles than strips": Bundle((Strip(B, (A,)), Strip(C, (B,))), (A, B), frozenset()),
+    "no keys": Bundle.of([Strip(A, ())]),
+    "no strips": Bundle.of([]),
+    "negative tokens": Bundle.of([Strip(group(-1, 3, N), (A,))]),
+    "keys out of order": Bundle.of([Strip(A, (group(3, 3, N), A))]),
+    "keys twice": Bundle.of([Strip(A, (B, B))]),
+    "strips out of order": Bundle.of([Strip(B, (A,)), Strip(A, (A,))]),
+}
+
+
+@pytest.mark.parametrize("fault", MALFORMED)
+def test_a_malformed_bundle_is_refused(fault: str) -> None:
+    with pytest.raises(OptionError, match=r"`task` must have bundles .* `Bundle.of\(strips\)`"):
+        run(Task(0, (MALFORMED[fault],)))
+
+
+def test_numbers_of_other_types_do_not_reach_later_plans() -> None:
+    group(0, 9, 1234.0)
+    assert type(group(0, 9, 1234).stop) is int
+    plan = cqs.plan(X, X, X, workers=11, return_lse=np.True_)
+    assert cqs.Plan.from_json(plan.to_json()) == plan
+
+
+def test_a_task_with_integers_of_numpy_can_be_traced(tmp_path: Path) -> None:
+    with TraceFile(tmp_path / "trace.json") as trace:
+        run(Task(np.int64(5), (Bundle.of([Strip(A, (B,))]),)), emit=trace)
+    assert any(entry["args"].get("task") == 5 for entry in json.loads((tmp_path / "trace.json").read_text()))
+
+
+class Segments(Mask):
+    """Its table has no entry for the key after the last."""
+
+    def visible(self, q_idx: Any, k_idx: Any) -> Any:
+        return IDS[q_idx] == IDS[k_idx]
+
+    def edges(self, queries: Any) -> Any:
+        return np.stack([IDS.searchsorted(IDS[queries], side) for side in ("left", "right")], axis=1)
+
+
+class EvenKeys(Segments):
+    """Its answer has no axis for queries."""
+
+    has_edges = False
+
+    def visible(self, q_idx: Any, k_idx: Any) -> Any:
+        return k_idx % 2 == 0
+
+
+class OffByOne(Segments):
+    def edges(self, queries: Any) -> Any:
+        return super().edges(queries) - [0, 1]
+
+
+class Numbers(Segments):
+    def visible(self, q_idx: Any, k_idx: Any) -> Any:
+        return 1 * super().visible(q_idx, k_idx)
+
+
+class Dilated(SlidingWindow):
+    def visible(self, q_idx: Any, k_idx: Any) -> Any:
+        return super().visible(q_idx, k_idx) & ((q_idx - k_idx) % 2 == 0)
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.parametrize("kernel", ON_NUMPY)
+@pytest.mark.parametrize("kind", [Segments, EvenKeys])
+def test_a_mask_of_another_class_is_exact(kind: type[Mask], kernel: str, workers: int) -> None:
+    out = cqs.attention(X, X, X, mask=kind(), kernel=kernel, workers=workers)
+    assert_exact(out, X, X, X, mask=kind().visible(*np.indices((N, N))))
+
+
+@pytest.mark.parametrize(("mask", "rule"), [(OffByOne(), "agrees"), (Dilated(50), "agrees"), (Numbers(), "booleans")])
+def test_a_mask_whose_methods_disagree_is_refused(mask: Mask, rule: str) -> None:
+    for whole in (mask, ~mask, mask & Causal(), mask | Causal(-60)):
+        with pytest.raises(OptionError, match=f"{rule}.*{type(mask).__name__}"):
+            cqs.plan(X, X, X, mask=whole)
+
+
+def test_the_path_of_an_output_need_not_be_a_place_for_scratch_files() -> None:
+    out = np.empty_like(X)
+
+    class Bucket:
+        path, shape, dtype, finish, abandon = "s3://bucket/out", X.shape, X.dtype, out.copy, out.copy
+
+        def write(self, lead: None, start: int, stop: int, rows: np.ndarray) -> None:
+            out[:, start:stop] = rows
+
+    plan = cqs.plan(X, X, X, workers=7, out=Bucket())
+    plan = replace(plan, setting=replace(plan.setting, is_spilled=True))
+    tiler = cqs.Tiler(plan, Bucket())
+    for task in plan.tasks():
+        tiler.add(run(task))
+    assert_exact(tiler.result().out, X, X, X)
+
+
+def test_a_tensor_with_one_element_says_where_the_only_bin_begins() -> None:
+    rows = pytest.importorskip("torch").tensor([0])
+    np.testing.assert_array_equal(cqs.attention_map(X, X, rows=rows), cqs.attention_map(X, X, rows=1))
