@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import partial
 from math import prod
 from typing import Any, Literal, Never, Unpack, overload
@@ -19,14 +20,16 @@ from cqs.backward.candidate import plan_gradients
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
+from cqs.backward.normalising import normalised, sensitive_rows
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
-from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
+from cqs.errors import BudgetError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
+from cqs.kernels.recomputed_weights import coarse_rows, large_rows
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
@@ -128,7 +131,7 @@ def attention_backward(
     q, k, v : array or path, `(*B, H, T, D)`, `(*B, G, S, D)` and `(*B, G, S, E)`
         Inputs of `cqs.attention`.
     out : array or path, `(*B, H, T, E)`
-        Output of `cqs.attention`.
+        Output of `cqs.attention`. For 16-bit inputs, gradients are more accurate if it was written to float32.
     lse : array, `(*B, H, T)`
         Log-sum-exp that `cqs.attention` returned with `return_lse=True`. It includes sink logits.
     dlse : array, `(*B, H, T)`, optional
@@ -187,7 +190,8 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error.
+    once more to recover its rounding error. With `dlse` or by array code, rows from 128 on (2^36) take a further pass,
+    if `memory` has room for 80 bytes per row. It keeps dq accurate if keys have a large offset in common.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References
@@ -237,29 +241,51 @@ def attention_backward(
         sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, numbers))
         scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
         shape = BiasShape.of(bias, problem) if is_asked else None
-        has_rest = is_coarse(lse)
-        plan = _plan(problem, scheduler, read, scores, shape, has_rest)
-        rest = None
-        if has_rest:
+        plan_for = partial(_plan, problem, scheduler, read, scores, shape)
+        source = GradientSource(problem, inputs, **opened, lse=ArrayInput(lse[..., None]))
+        worker = GradientWorker(problem, source, _KERNELS[name], scores, bias=shape)
+
+        def errors_in(rows_of: Callable[[Array], Array]) -> Array:
             with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
-                rest = rounding_errors(
+                return rounding_errors(
                     problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
-                    score_mod=None if scores is None else scores.score_mod, memory=left,
+                    score_mod=None if scores is None else scores.score_mod, memory=left, rows_of=rows_of,
                 )  # fmt: skip
-        of_rows = {"lse": lse, "dlse": dlse, "rest": rest}
-        rows = {name: ArrayInput(x[..., None]) for name, x in of_rows.items() if x is not None}
-        source = GradientSource(problem, inputs, **opened, **rows)
+
+        plan, dlse, rest = _corrected(plan_for, errors_in, runner, worker, lse, dlse)
         adder = GradientAdder(plan, like, bias if is_asked else None, sums)
         report = stack.enter_context(reported)
         D, E = problem.width, problem.value_width
         report.start(plan, effort=(3 * D + 2 * E) / (D + E))  # five products, where attention has two
-        worker = GradientWorker(problem, source, _KERNELS[name], scores, plan.grain, report.emit, bias=shape)
+        worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain, emit=report.emit)
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, counting(report, len(plan), adder.add))
         gradients = adder.result()
         if scores is not None and scores.captured is not None:
             scores.captured.keep(adder.captured)
         return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
+
+
+def _corrected(
+    plan_for: Callable[..., Plan], errors_in: Callable[..., Array], engine: Engine, worker: GradientWorker, lse: Array,
+    dlse: Array | None,
+) -> tuple[Plan, Array | None, Array | None]:  # fmt: skip
+    """Return the plan, and `dlse` and `rest` for its source. Large log-sum-exps need further passes for these.
+
+    Array code needs them `normalised`. Compiled loops round scores as in the forward pass. They need a `rest` if there
+    is a `dlse`, whose terms cancel with those of another call, as for dropout.
+    """
+    if not is_coarse(lse, large_rows):
+        return plan_for(has_rest=False), dlse, None
+    plan = plan_for(has_rest=(is_huge := is_coarse(lse)))
+    is_compiled = plan.setting.kernel == "numba" and not plan.setting.differentiates_scores
+    with suppress(BudgetError):  # training must not end because scores have grown to 128
+        if is_compiled and dlse is not None and dlse.any():  # graphs give zeros for none
+            return plan_for(has_rest=True), dlse, errors_in(lambda x: coarse_rows(x) | large_rows(x) & (dlse != 0))
+        if not is_compiled and is_coarse(lse, sensitive_rows):
+            smaller, rest = plan_for(has_rest=True), errors_in(coarse_rows) if is_huge else None
+            return smaller, *normalised(engine, smaller, worker, lse, dlse, rest)
+    return plan, dlse, errors_in(coarse_rows) if is_huge else None
 
 
 def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:

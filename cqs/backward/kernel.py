@@ -37,7 +37,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.scores import Relative
 from cqs.types import Array, Booleans, DType, Namespace
 
-__all__ = ["QueryRows", "add_at", "add_to_bias", "differentiate", "slopes_of_cap"]
+__all__ = ["QueryRows", "add_at", "add_to_bias", "differentiate", "score_gradients", "slopes_of_cap"]
 
 
 class QueryRows(NamedTuple):
@@ -116,15 +116,11 @@ def differentiate(
         scaled = q * for_q
         for pieces in column_blocks(region, block, most_columns):
             places = in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks])
-            k, v = (arrays.joined(name, [c[i] for c in chunks], places, dtype) for i, name in enumerate(("k", "v")))
-            scores = arrays.product("scores", scaled, k.mT)  # (*, rows, columns)
-            if for_scores != 1:
-                scores *= for_scores
+            k, v = arrays.keys(chunks, places, dtype)
+            scores = arrays.scores(scaled, k, for_scores)  # (*, rows, columns)
             slopes, vjps = slopes_of_cap(xp, region, scores), _change(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
-            dscores = arrays.product("dscores", dout, v.mT)
-            dscores -= delta
-            dscores *= weights
+            dscores = score_gradients(arrays, weights, dout, v, delta)
             if vjps:
                 arrays.clear(dscores, hidden)
             while vjps:  # frees what PyTorch has recorded
@@ -146,6 +142,14 @@ def differentiate(
             add_at(arrays.weighted("dv", weights.mT, dout, lambda: sees().mT), places, [g.v for g in gradients])
         advance(prod(lead) * len(block))
     return dq
+
+
+def score_gradients(arrays: Blocks, weights: Array, dout: Array, v: Array, delta: Array) -> Array:
+    """Return ds of a block, `(*, rows, columns)`, given delta as `(*, rows, 1)`."""
+    dscores = arrays.product("dscores", dout, v.mT)
+    dscores -= delta
+    dscores *= weights
+    return dscores
 
 
 def slopes_of_cap(xp: Namespace, region: Region, scores: Array) -> Array | None:

@@ -9,7 +9,7 @@ from cqs.kernels import KeyChunk
 from cqs.masks import NoMask
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock, Task
-from cqs.sources import Input, InputSource
+from cqs.sources import ArrayInput, Input, InputSource
 from cqs.sources.excerpts import rows_of_task, source_of_task
 from cqs.sources.source import read_group
 from cqs.types import Array, Namespace
@@ -87,6 +87,11 @@ class GradientSource:
     def keys(self, group: Group, heads: HeadBlock | None = None) -> KeyChunk:
         """Return some keys and values."""
         return self.inputs.keys(group, heads)
+
+    def with_rows(self, dlse: Array | None, rest: Array | None) -> "GradientSource":
+        """Return a source that has these arrays, `(*B, H, T)`."""
+        dlse, rest = (None if x is None else ArrayInput(x[..., None]) for x in (dlse, rest))
+        return replace(self, dlse=dlse, rest=rest)
 
     def for_task(self, task: Task) -> "GradientSource":
         """Return a source with only what a task reads."""

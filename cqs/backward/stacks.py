@@ -19,7 +19,7 @@ from cqs.schedule.stacks import Stack, stack_cuts, stack_size
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
-__all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "most_stacked", "share"]
+__all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "has_stacks_of_entries", "most_stacked", "share"]
 
 Item = TypeVar("Item")
 
@@ -40,13 +40,17 @@ def differentiate_stacks(
             region=regions.at(stack), dtype=dq.dtype, block_bytes=block_bytes, space=space, bias_sums=sums,
         )  # fmt: skip
 
-    most, heads_of_q, scores = most_stacked(rows.q, chunks, block_bytes), tuple(dq.shape[:-2]), region.scores
-    # a function that tells only heads apart gets the fewest calls if each stack has one head of many entries
-    only_entries = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
-    only_entries &= prod(heads_of_q[:-1]) > 1
-    G, captured = chunks[0].k.shape[-3], captured_of(region)
+    most, heads_of_q = most_stacked(rows.q, chunks, block_bytes), tuple(dq.shape[:-2])
+    G, captured, only_entries = chunks[0].k.shape[-3], captured_of(region), has_stacks_of_entries(region, heads_of_q)
     for_each_stack(add, heads_of_q, G, most, bias_sums, threads, captured=captured, only_entries=only_entries)
     return dq
+
+
+def has_stacks_of_entries(region: Region, heads: tuple[int, ...]) -> bool:
+    """Whether a stack has one head of many entries. A function that tells only heads apart then gets fewest calls."""
+    scores = region.scores
+    is_by_head = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
+    return is_by_head and prod(heads[:-1]) > 1
 
 
 def most_stacked(q: Array, chunks: Sequence[KeyChunk], block_bytes: int) -> int:

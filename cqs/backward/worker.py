@@ -124,6 +124,10 @@ class GradientWorker:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
         return for_one_task(self, task, source=self.source.for_task(task))
 
+    def rows_of(self, task: Task, bundle: Bundle) -> QueryRows:
+        """Read the rows of all strips of a bundle."""
+        return _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips])
+
     def _add(
         self, task: Task, bundle: Bundle, chunks: list[KeyChunk], scores: Scores | None, sums: TaskSums, threads: int,
         emit: Emit,
@@ -131,7 +135,7 @@ class GradientWorker:
         """Add the contribution of a bundle to the sums of its task."""
         of_keys, of_bias = [sums.keys[group] for group in bundle.keys], sums.next_of_bias(bundle, chunks[0].k)
         region = Region.of(bundle, self.problem.mask, scores)
-        rows = _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips])
+        rows = self.rows_of(task, bundle)
         with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
             dq = differentiate_per_head(
                 self.differentiate, rows, chunks, of_keys, scale=self.problem.scale, region=region, threads=threads,

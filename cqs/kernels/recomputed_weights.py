@@ -8,22 +8,32 @@ from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.workspace import Workspace
 from cqs.kernels.blocks import sparse_rows
 from cqs.kernels.contiguous import concatenated, is_blasable
+from cqs.kernels.contract import KeyChunk
 from cqs.kernels.hidden import Hidden, hide
 from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import are_finite, weighted_sum
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, DType, Namespace
 
-__all__ = ["Blocks", "coarse_rows", "set_hidden", "unseeing"]
+__all__ = ["Blocks", "coarse_rows", "large_rows", "set_hidden", "unseeing"]
 
-_COARSE = 2.0**-10  # distance between adjacent numbers, from 8192 on in float32
+_LARGE, _COARSE = 2.0**-16, 2.0**-10  # distances between adjacent numbers, from 128 and 8192 on in float32
 
 
 def coarse_rows(lse: Array) -> Array:
     """Return which log-sum-exps are so large that their rounding may change weights by 0.05 % or more."""
+    return _spaced_by(_COARSE, lse)
+
+
+def large_rows(lse: Array) -> Array:
+    """Return which log-sum-exps are so large that their rounding matters where terms of dq have to cancel."""
+    return _spaced_by(_LARGE, lse)
+
+
+def _spaced_by(distance: float, lse: Array) -> Array:
     xp = namespace_of(lse=lse)
     size = xp.abs(lse)
-    return (size >= _COARSE / xp.finfo(lse.dtype).eps) & (size < xp.inf)
+    return (size >= distance / xp.finfo(lse.dtype).eps) & (size < xp.inf)
 
 
 def unseeing(xp: Namespace, lse: Array) -> Array:
@@ -82,6 +92,17 @@ class Blocks:
             return concat_rows(self._xp, [self._xp.astype(part, dtype, copy=False) for part in parts])
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
         return concatenated(parts, self._space.buffer(name, shape, np.dtype(dtype)))
+
+    def keys(self, chunks: Sequence[KeyChunk], places: Sequence[tuple[int, range]], dtype: DType) -> KeyChunk:
+        """Return keys and values, each `joined`."""
+        return KeyChunk(*(self.joined(name, [c[i] for c in chunks], places, dtype) for i, name in enumerate("kv")))
+
+    def scores(self, q: Array, k: Array, factor: float) -> Array:
+        """Return `q @ k.mT * factor`."""
+        scores = self.product("scores", q, k.mT)
+        if factor != 1:
+            scores *= factor
+        return scores
 
     def weights(
         self, scores: Array, lse: Array, region: Region, rows: range, pieces: Sequence[range]

@@ -32,10 +32,10 @@ BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp bes
 _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temporary arrays of that size
 
 
-def is_coarse(lse: Array) -> bool:
-    """Whether there are `coarse_rows`."""
+def is_coarse(lse: Array, rows_of: Callable[[Array], Array] = coarse_rows) -> bool:
+    """Whether there are `coarse_rows`, or those of another such function."""
     xp = namespace_of(lse=lse)
-    return any(bool(xp.any(coarse_rows(part))) for part in _parts(lse))
+    return any(bool(xp.any(rows_of(part))) for part in _parts(lse))
 
 
 def _parts(x: Array) -> Iterator[Array]:
@@ -60,6 +60,7 @@ def rounding_errors(
     workers: int | None = None,
     sink_logits: Array | None = None,
     memory: int | str | None = None,
+    rows_of: Callable[[Array], Array] = coarse_rows,
 ) -> Array:
     """Return the exact log-sum-exps minus the given ones where these are coarse, and 0 elsewhere.
 
@@ -74,13 +75,15 @@ def rounding_errors(
         that are lost in rounding, cannot be noticed.
     softcap, bias, score_mod, engine, workers, sink_logits, memory
         As for `cqs.attention`. With `memory`, `workers` is ignored.
+    rows_of : function
+        Function of `lse` that returns which rows count as coarse.
 
     Returns
     -------
     array, `(*B, H, T)`
         Errors in the dtype of `lse`. They take 2 S D operations for each head of a query that has a coarse row.
     """
-    xp, coarse = namespace_of(lse=lse), coarse_rows(lse)
+    xp, coarse = namespace_of(lse=lse), rows_of(lse)
     seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
 

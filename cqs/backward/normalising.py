@@ -1,0 +1,124 @@
+"""A pass before the backward pass by array code, which makes recomputed weights sum to 1 where scores are large.
+
+BLAS rounds a score in different ways in different places of a block, so the weights are not quite those of the forward
+pass. The gradients of a row's scores then do not sum to 0, and dq gets the remainder times what all keys have in
+common. In trained models that may be far more than their differences. So the weights are first computed in the blocks
+of the backward pass, and both their sum and delta are taken from them.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from cqs.backend.allocation import zeros
+from cqs.backend.arrays import namespace_of, plain_arithmetic
+from cqs.backend.threads import raise_if_stopped
+from cqs.backend.workspace import Workspace
+from cqs.backward.heads import keys_of_head, rows_of_head
+from cqs.backward.kernel import QueryRows, score_gradients
+from cqs.backward.stacks import for_each_stack, has_stacks_of_entries, most_stacked
+from cqs.backward.worker import GradientResult, GradientWorker
+from cqs.engines import Engine
+from cqs.feeds import Feed
+from cqs.in_order import InOrder
+from cqs.kernels import KeyChunk, Region
+from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
+from cqs.kernels.recomputed_weights import Blocks, large_rows, unseeing
+from cqs.kernels.stacked import StackRegions
+from cqs.schedule import Bundle, Plan, Task
+from cqs.schedule.block_sizes import blockwise_block
+from cqs.types import Array
+
+__all__ = ["normalised", "sensitive_rows"]
+
+_NOISE = 8  # most that rounding changes a log-sum-exp, in units of eps times its size
+_CLEARLY = 0.01  # share of a row's weight that is missing beyond doubt
+
+
+def sensitive_rows(lse: Array) -> Array:
+    """Return the `large_rows` whose rounding can still be told from missing keys: up to 2^19 in float32."""
+    xp = namespace_of(lse=lse)
+    return large_rows(lse) & (xp.abs(lse) < 1 / (2 * _NOISE * xp.finfo(lse.dtype).eps))
+
+
+def normalised(
+    engine: Engine, plan: Plan, worker: GradientWorker, lse: Array, dlse: Array | None, rest: Array | None
+) -> tuple[Array, Array]:
+    """Return `dlse` and `rest` of a `GradientSource`, corrected in `sensitive_rows`. The worker's source has neither.
+
+    A log-sum-exp may include a sink, or keys of another call, so that the weights here rightly sum to less than 1.
+    Heads in which a row shows that are left as they are. It takes 2 T S (D + E) operations if all rows are such.
+    """
+    xp, sums = namespace_of(lse=lse), _sums(engine, plan, worker, lse)
+    with plain_arithmetic():
+        error, noise = xp.log(sums[..., 0]), _NOISE * float(xp.finfo(lse.dtype).eps) * xp.abs(lse)
+        is_mended = sensitive_rows(lse)
+        is_mended &= ~xp.any(is_mended & (error < -noise - _CLEARLY), axis=-1, keepdims=True)
+        is_mended &= (xp.abs(error) <= noise) & xp.isfinite(sums[..., 1])
+        nothing = xp.zeros_like(lse)
+        dlse = (nothing if dlse is None else dlse) - xp.where(is_mended, sums[..., 1] / sums[..., 0], nothing)
+        return dlse, xp.where(is_mended, error, nothing if rest is None else rest)
+
+
+def _sums(engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> Array:
+    """Return the sum of the weights of each row, and that of the gradients of its scores, `(*B, H, T, 2)`."""
+    sums, results = zeros(namespace_of(lse=lse), (*lse.shape, 2), lse.dtype, lse.device), InOrder[GradientResult](plan)
+
+    def add(result: GradientResult) -> None:
+        heads = () if result.task.heads is None else result.task.heads.of_queries
+        with plain_arithmetic():
+            for group, part in zip(result.task.query_groups, result.queries, strict=True):
+                sums[(*heads, ..., slice(group.start, group.stop), slice(None))] += part
+
+    summing = _SummingWorker(worker.problem, worker.source, worker.differentiate, worker.scores, plan.grain)
+    engine.run(plan, summing, lambda result: results.add(result, add))
+    results.check_complete()
+    return sums
+
+
+class _SummingWorker(GradientWorker):
+    """A worker whose results have their contribution to `_sums` in place of dq, and nothing else."""
+
+    def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
+        """See `GradientWorker.run`."""
+        keys, parts = {group: self.source.keys(group, task.heads) for group in task.key_groups}, []
+        for bundle in task.bundles:
+            with plain_arithmetic():
+                sums = self._of_bundle(task, bundle, [keys[group] for group in bundle.keys], threads)
+            parts += [sums[..., rows.start : rows.stop, :] for rows in bundle.rows]
+        return GradientResult(task, tuple(parts), ())
+
+    def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
+        rows, region = self.rows_of(task, bundle), Region.of(bundle, self.problem.mask, self.scores)
+        xp, heads, regions = namespace_of(q=rows.q), tuple(rows.q.shape[:-2]), StackRegions(region, task.heads)
+        sums = zeros(xp, (*rows.lse.shape, 2), rows.lse.dtype, rows.lse.device)
+
+        def add(stack: Any, of_keys: Any, _: None, space: Workspace) -> None:
+            some_rows, some_keys = rows_of_head(rows, stack), keys_of_head(chunks, of_keys)
+            sums[(*stack, ...)] = self._of_stack(some_rows, some_keys, regions.at(stack), space)
+
+        most, G = most_stacked(rows.q, chunks, self.grain.block_bytes), chunks[0].k.shape[-3]
+        for_each_stack(add, heads, G, most, None, threads, only_entries=has_stacks_of_entries(region, heads))
+        return sums
+
+    def _of_stack(self, rows: QueryRows, chunks: Sequence[KeyChunk], region: Region, space: Workspace) -> Array:
+        """Return the sums of some heads. Blocks and products must be those of `differentiate`."""
+        xp, dtype = namespace_of(q=rows.q), rows.lse.dtype
+        arrays, sums = Blocks(xp, space), zeros(xp, (*rows.lse.shape, 2), dtype, rows.lse.device)
+        for_q, for_scores = split_scale(self.problem.scale)
+        most_rows, most_columns = blockwise_block(self.grain.block_bytes)
+        for block in arrays.rows(region, range(rows.q.shape[-2]), most_rows):
+            raise_if_stopped()
+            window = slice(block.start, block.stop)
+            lse = unseeing(xp, rows.lse[..., window, None])
+            if not xp.any(sensitive_rows(lse)):
+                continue
+            q, dout = (arrays.converted(x[..., window, :], dtype) for x in (rows.q, rows.dout))
+            for pieces in column_blocks(region, block, most_columns):
+                k, v = arrays.keys(chunks, in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks]), dtype)
+                scores = arrays.scores(q * for_q, k, for_scores)
+                region.change(xp, scores, block, pieces)
+                weights, hidden = arrays.weights(scores, lse, region, block, pieces)
+                dscores = score_gradients(arrays, weights, dout, v, rows.delta[..., window, None])
+                arrays.clear(dscores, hidden)
+                sums[..., window, :] += xp.stack([xp.sum(x, axis=-1) for x in (weights, dscores)], axis=-1)
+        return sums
