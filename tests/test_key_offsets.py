@@ -50,11 +50,22 @@ def rounded_otherwise(q: np.ndarray, k: np.ndarray, v: np.ndarray, **options: An
 @pytest.mark.parametrize("offset", [30, -30, 200])
 @pytest.mark.parametrize(("n", "workers"), [(50, 1), (N, 7), (700, 1)])
 @pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(40)])
-def test_array_code_normalises_its_own_weights(mask: Any, n: int, workers: int, offset: float) -> None:
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_weights_are_normalised_as_the_backward_pass_rounds_them(
+    kernel: str, mask: Any, n: int, workers: int, offset: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.backward.call.uses_amx", lambda dtype: True)
     arrays = with_offset(offset, n)
     results = rounded_otherwise(*arrays[1:], mask=mask)
-    dq = cqs.attention_backward(*arrays, *results, mask=mask, workers=workers, kernel="blockwise").dq
+    dq = cqs.attention_backward(*arrays, *results, mask=mask, workers=workers, kernel=kernel).dq
     assert_like_formula(dq, arrays, mask is None or mask.block(range(n), range(n)))
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+def test_the_default_kernels_agree(workers: int) -> None:
+    arrays = with_offset()
+    results = cqs.attention(*arrays[1:], return_lse=True, workers=workers)
+    assert_like_formula(cqs.attention_backward(*arrays, *results).dq, arrays)
 
 
 def test_in_other_processes_and_libraries(processes: Executor) -> None:

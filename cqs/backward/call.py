@@ -20,7 +20,7 @@ from cqs.backward.candidate import plan_gradients
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
-from cqs.backward.normalising import normalised, sensitive_rows
+from cqs.backward.normalising import is_compiled, normalised, sensitive_rows
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
@@ -29,6 +29,7 @@ from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import BudgetError, DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
+from cqs.kernels.numba.kernel import uses_amx
 from cqs.kernels.recomputed_weights import coarse_rows, large_rows
 from cqs.masks import Mask
 from cqs.options import Options
@@ -190,8 +191,8 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error. With `dlse` or by array code, rows from 128 on (2^36) take a further pass,
-    if `memory` has room for 80 bytes per row. It keeps dq accurate if keys have a large offset in common.
+    once more to recover its rounding error. With `dlse`, array code or AMX, rows from 128 on (2^36) take a further
+    pass, if `memory` has room for 80 bytes per row. It keeps dq accurate if keys share a large offset.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References
@@ -272,17 +273,17 @@ def _corrected(
 ) -> tuple[Plan, Array | None, Array | None]:  # fmt: skip
     """Return the plan, and `dlse` and `rest` for its source. Large log-sum-exps need further passes for these.
 
-    Array code needs them `normalised`. Compiled loops round scores as in the forward pass. They need a `rest` if there
-    is a `dlse`, whose terms cancel with those of another call, as for dropout.
+    Weights have to be `normalised` unless both passes round scores alike. Even then they need a `rest` if there is a
+    `dlse`, whose terms cancel with those of another call, as for dropout.
     """
     if not is_coarse(lse, large_rows):
         return plan_for(has_rest=False), dlse, None
     plan = plan_for(has_rest=(is_huge := is_coarse(lse)))
-    is_compiled = plan.setting.kernel == "numba" and not plan.setting.differentiates_scores
+    rounds_alike = is_compiled(plan) and not uses_amx(plan.problem.dtype)
     with suppress(BudgetError):  # training must not end because scores have grown to 128
-        if is_compiled and dlse is not None and dlse.any():  # graphs give zeros for none
+        if rounds_alike and dlse is not None and dlse.any():  # graphs give zeros for none
             return plan_for(has_rest=True), dlse, errors_in(lambda x: coarse_rows(x) | large_rows(x) & (dlse != 0))
-        if not is_compiled and is_coarse(lse, sensitive_rows):
+        if not rounds_alike and is_coarse(lse, sensitive_rows):
             smaller, rest = plan_for(has_rest=True), errors_in(coarse_rows) if is_huge else None
             return smaller, *normalised(engine, smaller, worker, lse, dlse, rest)
     return plan, dlse, errors_in(coarse_rows) if is_huge else None

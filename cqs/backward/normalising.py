@@ -1,16 +1,18 @@
-"""A pass before the backward pass by array code, which makes recomputed weights sum to 1 where scores are large.
+"""A pass before the backward pass, which makes recomputed weights sum to 1 where scores are large.
 
-BLAS rounds a score in different ways in different places of a block, so the weights are not quite those of the forward
-pass. The gradients of a row's scores then do not sum to 0, and dq gets the remainder times what all keys have in
-common. In trained models that may be far more than their differences. So the weights are first computed in the blocks
-of the backward pass, and both their sum and delta are taken from them.
+BLAS rounds a score in different ways in different places of a block, and only the forward pass uses AMX. With either,
+the weights are not quite those of the forward pass. The gradients of a row's scores then do not sum to 0, and dq gets
+the remainder times what all keys have in common. In trained models that may be far more than their differences. So the
+weights are first computed as the backward pass will round them, and both their sum and delta are taken from them.
 """
 
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 from cqs.backend.allocation import zeros
-from cqs.backend.arrays import namespace_of, plain_arithmetic
+from cqs.backend.arrays import namespace_of, plain_arithmetic, row_dots
 from cqs.backend.threads import raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.backward.heads import keys_of_head, rows_of_head
@@ -20,15 +22,15 @@ from cqs.backward.worker import GradientResult, GradientWorker
 from cqs.engines import Engine
 from cqs.feeds import Feed
 from cqs.in_order import InOrder
-from cqs.kernels import KeyChunk, Region
+from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, large_rows, unseeing
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import Bundle, Plan, Task
-from cqs.schedule.block_sizes import blockwise_block
+from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LONGEST_VECTOR, blockwise_block
 from cqs.types import Array
 
-__all__ = ["normalised", "sensitive_rows"]
+__all__ = ["is_compiled", "normalised", "sensitive_rows"]
 
 _NOISE = 8  # most that rounding changes a log-sum-exp, in units of eps times its size
 _CLEARLY = 0.01  # share of a row's weight that is missing beyond doubt
@@ -38,6 +40,11 @@ def sensitive_rows(lse: Array) -> Array:
     """Return the `large_rows` whose rounding can still be told from missing keys: up to 2^19 in float32."""
     xp = namespace_of(lse=lse)
     return large_rows(lse) & (xp.abs(lse) < 1 / (2 * _NOISE * xp.finfo(lse.dtype).eps))
+
+
+def is_compiled(plan: Plan) -> bool:
+    """Whether a plan for gradients is for compiled loops rather than array code."""
+    return plan.setting.kernel == "numba" and not plan.setting.differentiates_scores
 
 
 def normalised(
@@ -69,7 +76,8 @@ def _sums(engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> Array:
             for group, part in zip(result.task.query_groups, result.queries, strict=True):
                 sums[(*heads, ..., slice(group.start, group.stop), slice(None))] += part
 
-    summing = _SummingWorker(worker.problem, worker.source, worker.differentiate, worker.scores, plan.grain)
+    kind = _CompiledSummingWorker if is_compiled(plan) else _SummingWorker
+    summing = kind(worker.problem, worker.source, worker.differentiate, worker.scores, plan.grain)
     engine.run(plan, summing, lambda result: results.add(result, add))
     results.check_complete()
     return sums
@@ -122,3 +130,20 @@ class _SummingWorker(GradientWorker):
                 arrays.clear(dscores, hidden)
                 sums[..., window, :] += xp.stack([xp.sum(x, axis=-1) for x in (weights, dscores)], axis=-1)
         return sums
+
+
+class _CompiledSummingWorker(_SummingWorker):
+    """The same by the compiled forward pass, in blocks that are too small for AMX. It rounds as the backward pass."""
+
+    def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
+        rows, p = self.rows_of(task, bundle), self.problem
+        if not sensitive_rows(rows.lse).any():
+            return np.zeros((*rows.lse.shape, 2), rows.lse.dtype)
+        of_a_lane = 8 * max(p.width, p.value_width) * rows.lse.itemsize  # see `numba_lanes`
+        part = attend_per_head(
+            KERNELS["numba"].attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p.mask, self.scores),
+            threads=threads, block_bytes=min((LEAST_SPLIT_LANES - LONGEST_VECTOR) * of_a_lane, self.grain.block_bytes),
+            heads=task.heads,
+        )  # fmt: skip
+        weight = np.exp(part.lse - rows.lse + part.rest)
+        return np.stack([weight, weight * (row_dots(rows.dout, part.out, weight.dtype) - rows.delta)], axis=-1)

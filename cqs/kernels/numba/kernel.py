@@ -49,6 +49,7 @@ __all__ = [
     "natural_factors",
     "refusal",
     "try_in_place",
+    "uses_amx",
 ]
 
 MOST_WORK = 1 << 33  # multiplications between two checks for cancellation; about 0.1 s
@@ -135,6 +136,11 @@ def _can_read(q: Floats, chunks: Sequence[KeyChunk], scale: float, region: Regio
     dtype = DTYPES[dtype_name(q)].accumulator
     check_chunks(q, chunks, region)  # the loops read by address
     return q.shape[-1] > 0 and can_scale(scale, dtype) and compiled("loops", dtype) is not None
+
+
+def uses_amx(dtype: str) -> bool:
+    """Whether scores of this dtype are computed by AMX in large blocks, which rounds them in its own way."""
+    return _pieces(dtype) > 0
 
 
 @cache
