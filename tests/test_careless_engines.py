@@ -11,13 +11,17 @@ from typing import Any
 
 import numpy as np
 import pytest
+from job_cases import Arrays
 
 import cqs
 from cqs.engines import Accept
 from cqs.errors import CQSError, OptionError, TileError
 from cqs.events import Event
+from cqs.partial import RowRuns
 from cqs.schedule import Plan
+from cqs.sources import ArraySource
 from cqs.testing import assert_exact
+from cqs.tiler import Tiler
 from cqs.worker import TaskResult, Worker
 
 Q, K, V = np.random.default_rng(0).standard_normal((3, 2, 400, 8), dtype=np.float32)
@@ -158,3 +162,29 @@ def test_what_is_no_task_or_no_result_is_refused(
     ):
         with pytest.raises(error, match=message):
             cqs.attention(Q, K, V, workers=13, engine=Engine(each), **options)
+
+
+def test_closing_waits_for_a_merge_in_another_thread(qkv: Arrays) -> None:
+    plan, waited = cqs.plan(*qkv, workers=1), []
+
+    def meanwhile(event: object) -> None:
+        if isinstance(event, cqs.events.ResultMerged) and event.task == len(plan) - 1:
+            other.start()
+            other.join(0.1)
+            waited.append(other.is_alive())
+
+    tiler = Tiler(plan, np.empty(plan.problem.out_shape, np.float32), emit=meanwhile)
+    other = threading.Thread(target=tiler.close)
+    for task in plan.tasks():
+        tiler.add(Worker.of(plan, ArraySource(*qkv)).run(task))
+    other.join()
+    assert waited == [True]
+
+
+def test_a_result_whose_rows_are_cut_at_other_places_is_refused(qkv: Arrays) -> None:
+    plan = cqs.plan(*qkv, workers=7)
+    result = Worker.of(plan, ArraySource(*qkv)).run(plan.task(0))
+    first, second, *others = result.partials.runs
+    moved = RowRuns(result.partials.whole, (first[:1], range(1, second.stop), *others))
+    with pytest.raises(TileError, match="must have an output of shape"):
+        Tiler(plan, np.empty(plan.problem.out_shape, np.float32)).add(replace(result, partials=moved))

@@ -13,10 +13,11 @@ from systems import IS_WINDOWS
 import cqs
 from cqs import ArraySource
 from cqs.engines import LocalEngine
-from cqs.errors import SourceError
+from cqs.errors import OptionError, SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
 from cqs.sources.files import hold, release
+from cqs.testing import assert_exact
 from cqs.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -218,3 +219,35 @@ def test_a_result_that_is_exchanged_during_a_run_is_not_merged(qkv: Arrays, job:
 
     with pytest.raises(SourceError, match="of another job"):
         cqs.attention(*qkv, job=job, on_event=exchange)
+
+
+def test_without_links_a_run_that_is_overtaken_leaves_the_manifest(
+    qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cqs.work(*qkv, workers=7, job=(first := job.with_name("first.job")), tasks=[0])
+
+    def overtake(*args: Any) -> None:
+        shutil.copy(first / "job.json", job)
+        raise OSError(errno.EPERM, "a file system without links")
+
+    monkeypatch.setattr("os.link", overtake)
+    with pytest.raises(OptionError, match="started with `scale`"):
+        cqs.work(*qkv, workers=7, scale=1.0, job=job)
+    assert JobDirectory(job).manifest() == JobDirectory(first).manifest()
+
+
+def test_a_run_that_was_killed_before_its_manifest_does_not_block_the_job(qkv: Arrays, job: Path) -> None:
+    (job / "results").mkdir(parents=True)
+    (job / ".job.json.0123").write_text("{")
+    assert cqs.work(*qkv, workers=7, job=job) == 0
+
+
+def test_a_job_stays_where_it_is_if_the_directory_changes(
+    qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def leave(event: object) -> None:
+        if isinstance(event, cqs.events.ResultSaved):
+            monkeypatch.chdir(job)
+
+    monkeypatch.chdir(job.parent)
+    assert_exact(cqs.attention(*qkv, workers=7, job=job.name, on_event=leave), *qkv)

@@ -12,6 +12,7 @@ import pytest
 import zarr
 from budgets import MIB, least_named
 from job_cases import Arrays, files, kept, saved
+from systems import link
 
 import cqs
 from cqs.engines import Accept, LocalEngine
@@ -21,6 +22,7 @@ from cqs.masks import Causal, Dense, Documents, SlidingWindow
 from cqs.schedule import Plan
 from cqs.scores import ALiBi
 from cqs.sources import NpyInput
+from cqs.sources.overlap import is_in
 from cqs.units import parse_bytes
 from cqs.worker import Worker
 
@@ -358,3 +360,25 @@ def test_the_budget_that_is_named_for_the_tasks_of_a_job_is_the_least(job: Path)
     assert cqs.plan(x, x, x, job=job, engine=engine, memory=least).projected_bytes <= least
     with pytest.raises(BudgetError):
         cqs.plan(x, x, x, job=job, engine=engine, memory=least - MIB // 10 - 1)
+
+
+def test_a_bias_of_the_same_bytes_and_another_type_is_refused(qkv: Arrays, job: Path) -> None:
+    bias = np.eye(300, dtype=np.float16)
+    cqs.work(*qkv, bias=bias, workers=7, job=job, tasks=[0])
+    with pytest.raises(OptionError, match="started with `bias`"):
+        cqs.attention(*qkv, bias=bias.view(pytest.importorskip("ml_dtypes").bfloat16), job=job)
+
+
+def test_an_argument_of_a_mask_that_is_left_out_later_is_refused(qkv: Arrays, job: Path) -> None:
+    cqs.work(*qkv, mask=Documents([100, 200], is_causal=True, window=20), workers=7, job=job, tasks=[0])
+    with pytest.raises(OptionError, match="started with `mask`"):
+        cqs.attention(*qkv, mask=Documents([100, 200], is_causal=True), job=job)
+
+
+def test_a_link_to_a_file_in_a_directory_is_in_it(tmp_path: Path) -> None:
+    (out := tmp_path / "out.zarr").mkdir()
+    (out / "k.npy").touch()
+    link(tmp_path / "k.npy", out / "k.npy")
+    link(tmp_path / "other.zarr", out)
+    assert is_in(tmp_path / "k.npy", out)
+    assert is_in(tmp_path / "k.npy", tmp_path / "other.zarr")

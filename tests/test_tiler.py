@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from job_cases import Arrays
 
+import cqs
 from cqs.errors import CQSError, DTypeError, ShapeError, TileError
 from cqs.kernels import KERNELS
 from cqs.masks import Causal, Documents, NoMask
@@ -362,3 +364,19 @@ def test_arguments_of_another_kind_than_the_results_are_refused() -> None:
     with_sinks = replace(plan, setting=replace(plan.setting, has_sink_logits=True))
     with pytest.raises(CQSError, match=r"`sink_logits` must .* got list"):
         Tiler(with_sinks, np.empty_like(x), sink_logits=[[0.5]])
+
+
+def test_sink_logits_without_their_last_axis_are_refused(qkv: Arrays) -> None:
+    plan = cqs.plan(*qkv, sink_logits=(logits := np.arange(4, dtype=np.float32)))
+    with pytest.raises(ShapeError, match="sink_logits"):
+        Tiler(plan, np.empty(plan.problem.out_shape, np.float32), logits)
+
+
+@pytest.mark.parametrize("workers", [1, 7])
+def test_each_block_of_heads_is_rounded_into_its_own_place(qkv: Arrays, workers: int) -> None:
+    q, k, v = (x.astype(np.float16) for x in qkv)
+    plan = replace(cqs.plan(q, k, v, workers=workers), grain=cqs.schedule.Grain(kv_heads=1))
+    tiler = Tiler(plan, np.full(plan.problem.out_shape, np.nan, np.float16))
+    for task in plan.tasks():
+        tiler.add(Worker.of(plan, ArraySource(q, k, v)).run(task))
+    assert_exact(tiler.result().out, q, k, v)

@@ -178,3 +178,15 @@ def test_a_truncated_array_of_an_option_is_not_taken_for_a_lack_of_memory(tmp_pa
     os.truncate(path, 1000)
     with pytest.raises(OptionError, match=r"be a complete \.npy file"):
         read_array("--bias", str(path))
+
+
+def test_nothing_remains_of_a_longer_output_of_a_killed_run(tmp_path: Path) -> None:
+    (tmp_path / "out.npy.unfinished").write_bytes(bytes(1 << 20))
+    out = cqs.attention(X, X, X, out=tmp_path / "out.npy")
+    assert (tmp_path / "out.npy").stat().st_size == out.offset + out.nbytes
+
+
+def test_a_result_is_kept_where_a_killed_run_has_left_a_longer_one(job: Path) -> None:
+    cqs.work(X, X, X, workers=7, job=job, tasks=[0])
+    (job / "results" / "000003.npz.unfinished").write_bytes(bytes(1 << 20))
+    assert cqs.work(X, X, X, job=job) == 0

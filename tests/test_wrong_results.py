@@ -4,8 +4,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from job_cases import Arrays
 from ml_dtypes import bfloat16
 
+import cqs
+from cqs.masks import Causal
+from cqs.oracle.judging import Deviation, Level, judge_out
 from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.verify import verify_gradients, verify_rows
 
@@ -88,3 +92,40 @@ def test_an_output_that_overflows_must_be_the_right_infinity(wrong: float) -> No
     assert_exact(np.full(v.shape, np.inf, np.float16), q, q, v)
     with pytest.raises(AssertionError):
         assert_exact(np.full(v.shape, wrong, np.float16), q, q, v)
+
+
+def test_nan_is_refused_where_an_infinity_is_due(qkv: Arrays) -> None:
+    out, lse = cqs.attention(*qkv, mask=Causal(-1), return_lse=True)
+    lse[0, 0] = np.nan  # the first row sees no key
+    with pytest.raises(AssertionError, match="lse must be -inf"):
+        assert_exact(out, *qkv, mask=Causal(-1), lse=lse)
+
+
+@pytest.mark.parametrize("size", [1.0, 2.0**-20])
+def test_sums_that_cancel_are_held_to_the_absolute_bound(size: float) -> None:
+    exact, magnitudes = np.zeros(3), np.full(3, size)
+    plain = exact.astype(np.float32)
+    found = judge_out(plain + 4 * 2.0**-23 * size, exact, [plain], magnitudes)
+    assert found.relative.is_within
+    assert not found.passed
+
+
+def test_an_infinite_value_does_not_excuse_errors_in_small_ones() -> None:
+    exact = np.array([np.inf, 1.0, 1e-9])
+    plain = exact.astype(np.float32)
+    assert not judge_out(plain * np.float32([1, 1, 1.5]), exact, [plain], exact).passed
+
+
+def test_an_error_just_above_its_bound_is_not_hidden_by_rows_with_large_scores() -> None:
+    small, large = Level(0, error=2.5e-6, plain_error=1e-6, worst=(0,)), Level(5, 0.1, 0.1, (1,))
+    assert not Deviation((small, large), granted=0.0).is_within
+
+
+def test_float64_below_the_range_of_float32_is_held_to_its_own_size() -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 20, 4))
+    v[1] *= 1e-60
+    out = cqs.attention(q, k, v)
+    assert_exact(out, q, k, v)
+    out[1] = 0
+    with pytest.raises(AssertionError, match="out is off by"):
+        assert_exact(out, q, k, v)
