@@ -238,7 +238,7 @@ def _check_inputs(
     for x, shape in zip(chain(queries, *chunks), due, strict=True):
         if tuple(x.shape) != (*batch, *shape) or dtype_name(x) != p.dtype:
             rule, got = f"return {(*batch, *shape)} of {p.dtype}", f"{tuple(x.shape)} of {dtype_name(x)}"
-            raise ShapeError.of("source", rule, got, "it must select the tokens and heads that it is asked for")
+            raise ShapeError.of("source", rule, got, "return the tokens and heads that are asked for, in that dtype")
 
 
 def _trimmed(mask: Mask, rows: range, keys: range) -> range:

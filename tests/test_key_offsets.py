@@ -1,6 +1,8 @@
 """Keys with a large offset in common, as in trained models: dq is as accurate as by the formula."""
 
 from concurrent.futures import Executor
+from functools import partial
+from importlib import import_module
 from tracemalloc import get_traced_memory
 from typing import Any
 
@@ -16,6 +18,7 @@ from cqs.masks import Causal, KeyLengths, SlidingWindow
 from cqs.units import parse_bytes
 
 N = 300
+backward = partial(cqs.attention_backward, is_complete=True)
 
 
 def with_offset(of_queries: float = 30, n: int = N) -> list[np.ndarray]:
@@ -54,10 +57,10 @@ def rounded_otherwise(q: np.ndarray, k: np.ndarray, v: np.ndarray, **options: An
 def test_weights_are_normalised_as_the_backward_pass_rounds_them(
     kernel: str, mask: Any, n: int, workers: int, offset: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cqs.backward.call.uses_amx", lambda dtype: True)
+    monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
     arrays = with_offset(offset, n)
     results = rounded_otherwise(*arrays[1:], mask=mask)
-    dq = cqs.attention_backward(*arrays, *results, mask=mask, workers=workers, kernel=kernel).dq
+    dq = backward(*arrays, *results, mask=mask, workers=workers, kernel=kernel).dq
     assert_like_formula(dq, arrays, mask is None or mask.block(range(n), range(n)))
 
 
@@ -65,33 +68,49 @@ def test_weights_are_normalised_as_the_backward_pass_rounds_them(
 def test_the_default_kernels_agree(workers: int) -> None:
     arrays = with_offset()
     results = cqs.attention(*arrays[1:], return_lse=True, workers=workers)
-    assert_like_formula(cqs.attention_backward(*arrays, *results).dq, arrays)
+    assert_like_formula(backward(*arrays, *results).dq, arrays)
 
 
 def test_in_other_processes_and_libraries(processes: Executor) -> None:
     arrays = with_offset()
     given = *arrays, *rounded_otherwise(*arrays[1:])
-    assert_like_formula(cqs.attention_backward(*given, kernel="blockwise", engine=processes).dq, arrays)
-    assert_like_formula(np.from_dlpack(cqs.attention_backward(*map(array_api_strict.asarray, given)).dq), arrays)
+    assert_like_formula(backward(*given, kernel="blockwise", engine=processes).dq, arrays)
+    assert_like_formula(np.from_dlpack(backward(*map(array_api_strict.asarray, given)).dq), arrays)
 
 
 def test_nan_in_hidden_keys_and_other_queries_changes_no_bit() -> None:
     arrays = _, q, k, v = with_offset()
     mask = KeyLengths([200, 250])
     results = rounded_otherwise(q, k, v, mask=mask)
-    before = cqs.attention_backward(*arrays, *results, mask=mask, kernel="blockwise").dq
+    before = backward(*arrays, *results, mask=mask, kernel="blockwise").dq
     k[0, :, 200:] = v[0, :, 200:] = q[:, :, 0] = np.nan
-    after = cqs.attention_backward(*arrays, *results, mask=mask, kernel="blockwise").dq
+    after = backward(*arrays, *results, mask=mask, kernel="blockwise").dq
     np.testing.assert_array_equal(after[:, :, 1:], before[:, :, 1:])
 
 
-@pytest.mark.parametrize("n_keys", [N // 2, N - 1])
-def test_keys_of_another_call_keep_their_weight(n_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    dout, q, k, v = with_offset()
-    given = dout, q, k[:, :, :n_keys], v[:, :, :n_keys], *rounded_otherwise(q, k, v)
-    dq = cqs.attention_backward(*given, kernel="blockwise").dq
-    monkeypatch.setattr("cqs.backward.call.normalised", lambda *arguments: arguments[-2:])
-    np.testing.assert_array_equal(dq, cqs.attention_backward(*given, kernel="blockwise").dq)
+@pytest.mark.parametrize("library", ["numpy", "torch", "jax"])
+def test_a_sink_with_a_small_weight_is_not_taken_for_rounding(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
+    q, k, sink = np.ones((1, 1, 1), np.float32), np.full((1, 1, 1), 3000, np.float32), np.float32([2993])
+    weight = 1 / (1 + np.exp(7))
+    np.testing.assert_allclose(dq_by(library, q, q, k, q, sink), 3000 * weight * (1 - weight), rtol=1e-3)
+
+
+@pytest.mark.parametrize("library", ["torch", "jax"])
+def test_libraries_know_that_they_have_all_keys(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.backward.call.chosen_kernel", lambda *_: "blockwise")
+    assert_like_formula(dq_by(library, *with_offset(), None), with_offset())
+
+
+def dq_by(library: str, *arrays: Any) -> np.ndarray:
+    """Return dq for dout, q, k, v and sink logits."""
+    xp = pytest.importorskip("jax.numpy" if library == "jax" else library)
+    dout, q, k, v, sinks = (None if x is None else xp.asarray(x) for x in arrays)
+    if library == "numpy":
+        return cqs.attention_backward(dout, q, k, v, *cqs.attention(q, k, v, sink_logits=sinks, return_lse=True)).dq
+    grad = import_module("jax" if library == "jax" else "torch.func").grad
+    attention = import_module("cqs.jax" if library == "jax" else "cqs.autograd").attention
+    return np.asarray(grad(lambda q: (attention(q, k, v, sink_logits=sinks) * dout).sum())(q))
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
@@ -99,13 +118,13 @@ def test_a_budget_for_small_scores_holds_for_large_ones(kernel: str) -> None:
     arrays = with_offset()
     out, lse = rounded_otherwise(*arrays[1:])
     options: dict[str, Any] = {"kernel": kernel, "workers": 3, "dlse": np.ones_like(lse)}
-    cqs.attention_backward(*arrays, out, lse, **options)  # loads what is compiled
+    backward(*arrays, out, lse, **options)  # loads what is compiled
     with pytest.raises(BudgetError) as refusal:
-        cqs.attention_backward(*arrays, out, 0 * lse, memory=1, **options)
+        backward(*arrays, out, 0 * lse, memory=1, **options)
     least = parse_bytes("memory", " ".join(str(refusal.value).split("at least ")[1].split()[:2]))
     for memory in (least, least + 200_000):
         with traced():
-            cqs.attention_backward(*arrays, out, lse, memory=memory, **options)
+            backward(*arrays, out, lse, memory=memory, **options)
             assert get_traced_memory()[1] <= memory
 
 
@@ -114,7 +133,7 @@ def test_a_dlse_of_zero_changes_no_bit(kernel: str) -> None:
     arrays = with_offset()
     out, lse = rounded_otherwise(*arrays[1:])
     of_second_entry = np.stack([0 * lse[0], lse[1]])
-    a, b = (cqs.attention_backward(*arrays, out, lse, dlse=x, kernel=kernel).dq for x in (None, of_second_entry))
+    a, b = (backward(*arrays, out, lse, dlse=x, kernel=kernel).dq for x in (None, of_second_entry))
     np.testing.assert_array_equal(a[0], b[0])
 
 

@@ -134,7 +134,7 @@ def backward(
     if asks_sinks:  # first, while the other gradients take no memory
         of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse, memory=all_options["memory"])
     gradients: tuple[Array, ...] = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, return_dbias=asks_bias, **all_options
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=sinks is None, return_dbias=asks_bias, **all_options
     )
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)

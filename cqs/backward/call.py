@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -20,17 +20,15 @@ from cqs.backward.candidate import plan_gradients
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
-from cqs.backward.normalising import is_compiled, normalised, sensitive_rows
+from cqs.backward.large_scores import corrected
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
-from cqs.errors import BudgetError, DTypeError, OptionError, ShapeError, refuse_unknown
+from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
-from cqs.kernels.numba.kernel import uses_amx
-from cqs.kernels.recomputed_weights import coarse_rows, large_rows
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
@@ -40,7 +38,7 @@ from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.second_pass.budget import budget_beside
 from cqs.second_pass.checks import check_lse, chosen_kernel
-from cqs.second_pass.lse_rounding import BYTES_PER_ROW, is_coarse, rounding_errors
+from cqs.second_pass.lse_rounding import BYTES_PER_ROW, RowsOf, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input
 from cqs.types import Array, InputLike
 
@@ -52,6 +50,7 @@ _KERNELS: dict[str, Differentiate] = {"numba": differentiate_compiled, "blockwis
 class _Options(Options, total=False):
     score_mod: Callable[..., Array] | None
     dlse: Array | None
+    is_complete: bool
     into: Sequence[Array] | None
     progress: Progress
 
@@ -102,6 +101,7 @@ def attention_backward(
     lse: Array,
     *,
     dlse: Array | None = None,
+    is_complete: bool = False,
     workers: int | None = None,
     memory: int | str | None = None,
     mask: Mask | Array | None = None,
@@ -138,6 +138,10 @@ def attention_backward(
     dlse : array, `(*B, H, T)`, optional
         Gradient of the loss with respect to `lse`, if the loss depends on it, for example because partial results are
         merged. By default 0.
+    is_complete : bool
+        Whether `lse` is that of these keys alone, without sink logits or keys of another call. Weights of large scores
+        can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys have a large
+        offset in common.
     workers : int, optional
         W, as for `cqs.attention`. It may differ from the forward pass. Threads share the key heads of a task, so the
         default is larger if there are many more threads than key heads. If neighbouring queries of a long sequence see
@@ -191,8 +195,8 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error. With `dlse`, array code or AMX, rows from 128 on (2^36) take a further
-    pass, if `memory` has room for 80 bytes per row. It keeps dq accurate if keys share a large offset.
+    once more to recover its rounding error. With `dlse` or `is_complete`, rows from 128 on (2^36) may take a further
+    pass, if `memory` has room for 80 bytes per row.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References
@@ -219,6 +223,7 @@ def attention_backward(
         dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias), scale=scale, softcap=softcap
     )
     is_asked = _is_dbias_asked(return_dbias, bias)
+    true_or_false("is_complete", is_complete, "True says that `lse` has no sinks and no other keys")
     runner = as_engine(engine, q)
     (q, k, v, dout, lse, dlse, numbers, out), hand_out = borrowed(
         by_cupy=False, by_numpy=kernel in ("auto", "numba"), q=q, k=k, v=v, dout=dout, lse=lse, dlse=dlse,
@@ -246,14 +251,14 @@ def attention_backward(
         source = GradientSource(problem, inputs, **opened, lse=ArrayInput(lse[..., None]))
         worker = GradientWorker(problem, source, _KERNELS[name], scores, bias=shape)
 
-        def errors_in(rows_of: Callable[[Array], Array]) -> Array:
+        def errors_in(rows_of: RowsOf) -> Array:
             with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
                 return rounding_errors(
                     problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
                     score_mod=None if scores is None else scores.score_mod, memory=left, rows_of=rows_of,
                 )  # fmt: skip
 
-        plan, dlse, rest = _corrected(plan_for, errors_in, runner, worker, lse, dlse)
+        plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
         adder = GradientAdder(plan, like, bias if is_asked else None, sums)
         report = stack.enter_context(reported)
         D, E = problem.width, problem.value_width
@@ -265,28 +270,6 @@ def attention_backward(
         if scores is not None and scores.captured is not None:
             scores.captured.keep(adder.captured)
         return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
-
-
-def _corrected(
-    plan_for: Callable[..., Plan], errors_in: Callable[..., Array], engine: Engine, worker: GradientWorker, lse: Array,
-    dlse: Array | None,
-) -> tuple[Plan, Array | None, Array | None]:  # fmt: skip
-    """Return the plan, and `dlse` and `rest` for its source. Large log-sum-exps need further passes for these.
-
-    Weights have to be `normalised` unless both passes round scores alike. Even then they need a `rest` if there is a
-    `dlse`, whose terms cancel with those of another call, as for dropout.
-    """
-    if not is_coarse(lse, large_rows):
-        return plan_for(has_rest=False), dlse, None
-    plan = plan_for(has_rest=(is_huge := is_coarse(lse)))
-    rounds_alike = is_compiled(plan) and not uses_amx(plan.problem.dtype)
-    with suppress(BudgetError):  # training must not end because scores have grown to 128
-        if rounds_alike and dlse is not None and dlse.any():  # graphs give zeros for none
-            return plan_for(has_rest=True), dlse, errors_in(lambda x: coarse_rows(x) | large_rows(x) & (dlse != 0))
-        if not rounds_alike and is_coarse(lse, sensitive_rows):
-            smaller, rest = plan_for(has_rest=True), errors_in(coarse_rows) if is_huge else None
-            return smaller, *normalised(engine, smaller, worker, lse, dlse, rest)
-    return plan, dlse, errors_in(coarse_rows) if is_huge else None
 
 
 def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:

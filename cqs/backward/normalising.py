@@ -22,24 +22,23 @@ from cqs.backward.worker import GradientResult, GradientWorker
 from cqs.engines import Engine
 from cqs.feeds import Feed
 from cqs.in_order import InOrder
-from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head
+from cqs.kernels import KeyChunk, Region, attend_per_head
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
+from cqs.kernels.numba.amx import without_amx
+from cqs.kernels.numba.kernel import attend
 from cqs.kernels.recomputed_weights import Blocks, large_rows, unseeing
 from cqs.kernels.stacked import StackRegions
 from cqs.schedule import Bundle, Plan, Task
-from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LONGEST_VECTOR, blockwise_block
+from cqs.schedule.block_sizes import blockwise_block, second_pass_careful_bytes
 from cqs.types import Array
 
 __all__ = ["is_compiled", "normalised", "sensitive_rows"]
 
-_NOISE = 8  # most that rounding changes a log-sum-exp, in units of eps times its size
-_CLEARLY = 0.01  # share of a row's weight that is missing beyond doubt
-
 
 def sensitive_rows(lse: Array) -> Array:
-    """Return the `large_rows` whose rounding can still be told from missing keys: up to 2^19 in float32."""
+    """Return the `large_rows` below 2^23 in float32. Beyond that, another rounding of scores gives other weights."""
     xp = namespace_of(lse=lse)
-    return large_rows(lse) & (xp.abs(lse) < 1 / (2 * _NOISE * xp.finfo(lse.dtype).eps))
+    return large_rows(lse) & (xp.abs(lse) < 1 / xp.finfo(lse.dtype).eps)
 
 
 def is_compiled(plan: Plan) -> bool:
@@ -52,18 +51,16 @@ def normalised(
 ) -> tuple[Array, Array]:
     """Return `dlse` and `rest` of a `GradientSource`, corrected in `sensitive_rows`. The worker's source has neither.
 
-    A log-sum-exp may include a sink, or keys of another call, so that the weights here rightly sum to less than 1.
-    Heads in which a row shows that are left as they are. It takes 2 T S (D + E) operations if all rows are such.
+    The log-sum-exps must be those of the worker's keys alone: a small weight of a sink could not be told from rounding.
+    It takes 2 T S (D + E) operations for each head, if all rows are sensitive.
     """
     xp, sums = namespace_of(lse=lse), _sums(engine, plan, worker, lse)
     with plain_arithmetic():
-        error, noise = xp.log(sums[..., 0]), _NOISE * float(xp.finfo(lse.dtype).eps) * xp.abs(lse)
-        is_mended = sensitive_rows(lse)
-        is_mended &= ~xp.any(is_mended & (error < -noise - _CLEARLY), axis=-1, keepdims=True)
-        is_mended &= (xp.abs(error) <= noise) & xp.isfinite(sums[..., 1])
-        nothing = xp.zeros_like(lse)
-        dlse = (nothing if dlse is None else dlse) - xp.where(is_mended, sums[..., 1] / sums[..., 0], nothing)
-        return dlse, xp.where(is_mended, error, nothing if rest is None else rest)
+        of_lse, of_delta, nothing = xp.log(sums[..., 0]), sums[..., 1] / sums[..., 0], xp.zeros_like(lse)
+        is_mended = sensitive_rows(lse) & xp.isfinite(of_lse)
+        of_delta = xp.where(is_mended & xp.isfinite(of_delta), of_delta, nothing)
+        dlse = -of_delta if dlse is None else dlse - of_delta  # the source subtracts it from delta
+        return dlse, xp.where(is_mended, of_lse, nothing if rest is None else rest)
 
 
 def _sums(engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> Array:
@@ -133,17 +130,16 @@ class _SummingWorker(GradientWorker):
 
 
 class _CompiledSummingWorker(_SummingWorker):
-    """The same by the compiled forward pass, in blocks that are too small for AMX. It rounds as the backward pass."""
+    """The same by the compiled forward pass, which rounds as the backward pass does if it does not use AMX."""
 
     def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
         rows, p = self.rows_of(task, bundle), self.problem
         if not sensitive_rows(rows.lse).any():
             return np.zeros((*rows.lse.shape, 2), rows.lse.dtype)
-        of_a_lane = 8 * max(p.width, p.value_width) * rows.lse.itemsize  # see `numba_lanes`
-        part = attend_per_head(
-            KERNELS["numba"].attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p.mask, self.scores),
-            threads=threads, block_bytes=min((LEAST_SPLIT_LANES - LONGEST_VECTOR) * of_a_lane, self.grain.block_bytes),
-            heads=task.heads,
-        )  # fmt: skip
+        with without_amx():
+            part = attend_per_head(
+                attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p.mask, self.scores), threads=threads,
+                block_bytes=second_pass_careful_bytes(self.grain.block_bytes), heads=task.heads,
+            )  # fmt: skip
         weight = np.exp(part.lse - rows.lse + part.rest)
         return np.stack([weight, weight * (row_dots(rows.dout, part.out, weight.dtype) - rows.delta)], axis=-1)

@@ -281,7 +281,9 @@ def _gradients(
     named = {}
     if "sink_logits" in differentiated:  # first, while the other gradients take no memory
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
-    gradients = attention_backward(dout, q, k, v, out, lse, dlse=dlse, **joined, return_dbias=asks_bias)
+    gradients = attention_backward(
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=sinks is None, **joined, return_dbias=asks_bias
+    )
     named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
     return tuple(named[name] for name in ("q", "k", "v", *differentiated))
 

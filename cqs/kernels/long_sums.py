@@ -17,7 +17,7 @@ _SHORT_ROW, _LONG_ROW = 1024, 4096  # bytes; see `row_sums`
 
 
 def row_sums(weights: Floats) -> Floats:
-    """Sum `(*, R, C)` over the last axis, in the fastest way that loses only a few ulp if all terms are equal.
+    """Sum the contiguous rows of `(*, R, C)`, in the fastest way that loses only a few ulp if all terms are equal.
 
     With AVX2, OpenBLAS keeps 32 bytes of partial sums for a row of a matrix, and 128 for a dot product. They get at
     most 32 terms each. NumPy adds in pairs, at less than half of the speed.

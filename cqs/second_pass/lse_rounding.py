@@ -26,14 +26,20 @@ from cqs.tiler import Tiler
 from cqs.types import Array
 from cqs.worker import Worker
 
-__all__ = ["BYTES_PER_ROW", "dummy_values", "is_coarse", "rounding_errors"]
+__all__ = ["BYTES_PER_ROW", "RowsOf", "dummy_values", "has_rows", "is_coarse", "rounding_errors"]
 
+RowsOf = Callable[[Array], Array]  # takes log-sum-exps, and returns which of them it chooses
 BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp beside its call of attention; 65 measured
 _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temporary arrays of that size
 
 
-def is_coarse(lse: Array, rows_of: Callable[[Array], Array] = coarse_rows) -> bool:
-    """Whether there are `coarse_rows`, or those of another such function."""
+def is_coarse(lse: Array) -> bool:
+    """Whether there are `coarse_rows`."""
+    return has_rows(coarse_rows, lse)
+
+
+def has_rows(rows_of: RowsOf, lse: Array) -> bool:
+    """Whether a function chooses any row."""
     xp = namespace_of(lse=lse)
     return any(bool(xp.any(rows_of(part))) for part in _parts(lse))
 
@@ -60,7 +66,7 @@ def rounding_errors(
     workers: int | None = None,
     sink_logits: Array | None = None,
     memory: int | str | None = None,
-    rows_of: Callable[[Array], Array] = coarse_rows,
+    rows_of: RowsOf = coarse_rows,
 ) -> Array:
     """Return the exact log-sum-exps minus the given ones where these are coarse, and 0 elsewhere.
 

@@ -23,6 +23,7 @@ from cqs.backend.workspace import Workspace
 from cqs.caching import lazy_property
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import KeyChunk, Request, check_chunks, gathered
+from cqs.kernels.numba.amx import MAY_USE_AMX
 from cqs.kernels.numba.cut import CallCut, cut_of, last_cut_of, worth_remembering
 from cqs.kernels.numba.heads import Index
 from cqs.kernels.numba.modules import compiled, missing
@@ -215,8 +216,8 @@ class _Call:
             n_rows, sizes = sum(map(len, region.queries)), tuple(map(len, region.keys))
         make_cut = last_cut_of if worth_remembering(region, n_rows) else cut_of
         dtype, q_shape = DTYPES[name].accumulator, (*heads, n_rows, width)
-        itemsize = DTYPES[dtype].itemsize
-        cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, _pieces(name), MOST_WORK, entries)
+        itemsize, pieces = DTYPES[dtype].itemsize, _pieces(name) if MAY_USE_AMX.get() else 0
+        cut = make_cut(region, q_shape, kv_shape, sizes, itemsize, block_bytes, pieces, MOST_WORK, entries)
         out, sums = empty(np, (*heads, n_rows, kv_shape[-1]), dtype), np.empty((2, *heads, n_rows), dtype)
         return cls(q, chunks, scale, cut, Partial(out, sums[0], sums[1]), is_in_place)
 
