@@ -13,17 +13,17 @@ from cqs.types import Floats
 __all__ = ["EarlierSums", "row_sums"]
 
 _FOLD_BLOCKS = 16  # blocks that are summed plainly
-_SHORT_ROW, _LONG_ROW = 1024, 4096  # bytes; see `row_sums`
+_SHORT_ROW, _LONG_ROW = 512, 4096  # bytes; see `row_sums`
 
 
 def row_sums(weights: Floats) -> Floats:
     """Sum the contiguous rows of `(*, R, C)`, in the fastest way that loses only a few ulp if all terms are equal.
 
     With AVX2, OpenBLAS keeps 32 bytes of partial sums for a row of a matrix, and 128 for a dot product. They get at
-    most 32 terms each. NumPy adds in pairs, at less than half of the speed.
+    most 16 and 32 terms each. NumPy adds in pairs, almost as fast in float64, but not in float32.
     """
     n_bytes = weights.shape[-1] * weights.itemsize
-    if n_bytes > _LONG_ROW:
+    if n_bytes > (_LONG_ROW if weights.dtype == np.float32 else _SHORT_ROW):
         return np.asarray(weights.sum(axis=-1))
     product = np.matmul if n_bytes <= _SHORT_ROW else np.vecdot
     return np.asarray(product(weights, np.ones(weights.shape[-1], weights.dtype)))
