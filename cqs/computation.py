@@ -230,9 +230,8 @@ def _check_inputs(
     p: AttentionProblem, task: Task, bundle: Bundle, queries: list[Array], chunks: list[KeyChunk]
 ) -> None:
     """Raise a `ShapeError` unless a source has returned the arrays that it was asked for."""
-    *batch, H, G = (
-        (*p.batch, p.n_heads, p.n_kv_heads) if task.heads is None else (*task.heads.shape, len(task.heads.keys))
-    )
+    heads = task.heads
+    *batch, H, G = (*p.batch, p.n_heads, p.n_kv_heads) if heads is None else (*heads.shape, len(heads.keys))
     due = [(H, len(strip.query), p.width) for strip in bundle.strips]
     due += [(G, len(key), width) for key in bundle.keys for width in (p.width, p.value_width)]
     for x, shape in zip(chain(queries, *chunks), due, strict=True):

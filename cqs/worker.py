@@ -205,9 +205,8 @@ class Worker:
             raise OptionError.of("task", "be a `Task`", type(task).__name__, "take one of a plan, as in `plan.task(0)`")
         if not all(map(_is_well_formed, task.bundles)):
             rule = "have bundles with the tiles of their strips, in disjoint groups that ascend from token 0 or later"
-            raise OptionError.of(
-                "task", rule, task, "make each by `Bundle.of(strips)`, of sorted strips that have keys"
-            )
+            remedy = "make each by `Bundle.of(strips)`, of sorted strips that have keys"
+            raise OptionError.of("task", rule, task, remedy)
         sizes = self.problem.n_queries, self.problem.n_keys
         ends = [(bundle.strips[-1].query.stop, bundle.keys[-1].stop) for bundle in task.bundles]
         if any(end[0] > sizes[0] or end[1] > sizes[1] for end in ends):
@@ -243,9 +242,8 @@ def _is_well_formed(bundle: Bundle) -> bool:
         ends = [end for group in groups for end in (group.start, group.stop)]
         if not ends or ends[0] < 0 or ends != sorted(ends):
             return False
-    return sum(len(strip.keys) for strip in bundle.strips) + len(bundle.foreign) == len(bundle.strips) * len(
-        bundle.keys
-    )
+    n_owned = sum(len(strip.keys) for strip in bundle.strips)
+    return n_owned + len(bundle.foreign) == len(bundle.strips) * len(bundle.keys)
 
 
 def _corners(tiles: Iterable[Tile]) -> dict[tuple[int, int], int]:
