@@ -93,9 +93,11 @@ class Blocks:
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
         return concatenated(parts, self._space.buffer(name, shape, np.dtype(dtype)))
 
-    def keys(self, chunks: Sequence[KeyChunk], places: Sequence[tuple[int, range]], dtype: DType) -> KeyChunk:
-        """Return keys and values, each `joined`."""
-        return KeyChunk(*(self.joined(name, [c[i] for c in chunks], places, dtype) for i, name in enumerate("kv")))
+    def keys(
+        self, chunks: Sequence[KeyChunk], places: Sequence[tuple[int, range]], dtype: DType, of: str = ""
+    ) -> KeyChunk:
+        """Return keys and values, each `joined`. `of` names other buffers, for a second pair."""
+        return KeyChunk(*(self.joined(name + of, [c[i] for c in chunks], places, dtype) for i, name in enumerate("kv")))
 
     def scores(self, q: Array, k: Array, factor: float) -> Array:
         """Return `q @ k.mT * factor`."""

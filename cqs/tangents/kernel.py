@@ -187,10 +187,6 @@ def _blocks(head: Head) -> Iterator[_Block]:
     arrays, sizes = Blocks(xp, head.space), [chunk.k.shape[-2] for chunk in head.chunks]
     (for_q, for_scores), (most_rows, most_columns) = split_scale(head.scale), blockwise_block(head.block_bytes)
 
-    def joined(name: str, chunks: Sequence[KeyChunk], places: list[tuple[int, range]]) -> KeyChunk:
-        k, v = (arrays.joined(f"{name}{i}", [c[i] for c in chunks], places, head.dtype) for i in (0, 1))
-        return KeyChunk(k, v)
-
     for queries in arrays.rows(region, range(head.rows.q.shape[-2]), most_rows):
         window = ..., slice(queries.start, queries.stop), slice(None)
         rows = Rows(*(x if x is None else arrays.converted(x[window], head.dtype) for x in head.rows))
@@ -198,7 +194,8 @@ def _blocks(head: Head) -> Iterator[_Block]:
         for pieces in column_blocks(region, queries, most_columns):
             raise_if_stopped()
             places = in_chunks(pieces, sizes)
-            keys, keys_dot = joined("keys", head.chunks, places), joined("keys_dot", head.chunks_dot, places)
+            keys = arrays.keys(head.chunks, places, head.dtype)
+            keys_dot = arrays.keys(head.chunks_dot, places, head.dtype, of="_dot")
             scores_dot = arrays.product("scores_dot", q_dot, keys.k.mT)
             scores_dot += arrays.product("scores", q, keys_dot.k.mT)
             scores = arrays.product("scores", q, keys.k.mT)
