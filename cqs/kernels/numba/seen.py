@@ -13,7 +13,7 @@ from cqs.kernels.blocks import columns_seen, grouped_rows, in_chunks
 from cqs.kernels.numba.flags import NO_WORDS, Words, n_words, words_of
 from cqs.kernels.numba.pairs import table_of_pairs
 from cqs.kernels.numba.spans import table_of_spans
-from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_steps
+from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_block, tables_of_steps
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
@@ -186,6 +186,10 @@ class BlockTables:
 
     def steps(self, rows: range) -> Iterator[Tables]:
         """Yield the tables of one block, each with the next part of the keys that it sees."""
+        if (tables := tables_of_block(self.region, self.sizes, rows, self.most_keys, self.most_bytes)) is not None:
+            self.forget(rows)
+            yield from tables
+            return
         begins = True
         for step, ends in self._begun.pop(rows, None) or self._steps(rows):
             yield self._table([(rows, step)], begins, ends)

@@ -6,9 +6,9 @@ runs of keys they see. A mask of several spans without blocks, such as `window |
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,10 +28,12 @@ __all__ = [
     "pieces_of",
     "segments_met",
     "step_bytes",
+    "tables_of_block",
     "tables_of_steps",
 ]
 
 _MOST_TABLES = 3  # that the temporary memory for many layers may be as large as
+_LEAST_KEYS = 16  # of a piece with bounds, on average, if these fill several tables; else flags are made faster
 _ROWS_AT_ONCE = 1024  # whose bounds are written together
 
 
@@ -70,12 +72,31 @@ def tables_of_steps(
 ) -> Iterator[Tables | range] | None:
     """Return the tables of what blocks of rows see, each with at most `most_bytes` of bounds.
 
-    A block that sees more than `most_keys` keys, such as one with a global token, is given as its range of rows.
+    A block that needs more, or sees more than `most_keys` keys, is given as its range of rows; see `tables_of_block`.
 
     Returns None if the mask has neither blocks nor several spans, or there are no useful `layers_of`. The same if the
     rows of a block may differ in their blocks of the mask or in what the task owns, or need too many bytes, or if the
     runs of keys are not the chunks, whose sizes are `sizes`, or are not in the order of their tokens.
     """
+    if (seen := _seen_by(region, sizes, blocks, most_bytes)) is None:
+        return None
+    n_bytes = seen.of_blocks(seen.n_bytes)
+    n_bytes[seen.of_blocks(seen.pieces.n_keys) > most_keys] = most_bytes + 1  # so that it is alone
+    groups = groups_up_to(n_bytes, most_bytes)
+    return (blocks[some.start] if n_bytes[some.start] > most_bytes else seen.table(some) for some in groups)
+
+
+def tables_of_block(
+    region: Region, sizes: Sequence[int], rows: range, most_keys: int, most_bytes: int
+) -> Iterator[Tables] | None:
+    """Return the tables of a block that is too large for one, as with a global token. See `tables_of_steps`."""
+    seen = _seen_by(region, sizes, [rows], most_bytes)
+    if seen is None or not len(seen.pieces.block):
+        return None
+    return replace(seen, pieces=seen.pieces.cut_to(most_keys)).in_parts(most_keys, most_bytes)
+
+
+def _seen_by(region: Region, sizes: Sequence[int], blocks: Sequence[range], most_bytes: int) -> "Seen | None":
     cases = layered_cases(region)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
         return None
@@ -98,14 +119,12 @@ def tables_of_steps(
     spans, are_inside = layers
     some, every = hulls_of(spans, places)
     met = segments_met(cases.blocks.segments_of(tokens[:, 0], hull), are_inside, some)
-    pieces = pieces_of(region, runs[:, 0], met, every)
-    n_bytes = 2 * np.int32().itemsize * heights * np.bincount(pieces.block[pieces.is_bounded], minlength=len(blocks))
-    if n_bytes.max() > most_bytes:
-        return None
-    is_long = np.bincount(pieces.block, pieces.last - pieces.first, len(blocks)) > most_keys
-    n_bytes[is_long] = most_bytes + 1  # so that it is alone
-    seen, groups = Seen(region, ends, places, spans, pieces), groups_up_to(n_bytes, most_bytes)
-    return (blocks[some.start] if is_long[some.start] else seen.table(some) for some in groups)
+    seen = Seen(region, ends, places, spans, pieces_of(region, runs[:, 0], met, every))
+    if (is_large := seen.of_blocks(seen.n_bytes) > most_bytes).any():
+        is_fine = seen.of_blocks(seen.pieces.n_keys) < _LEAST_KEYS * seen.of_blocks(seen.pieces.is_bounded)
+        if is_fine[is_large].any() or n_layers(cases) > FEW_LAYERS or seen.n_bytes.max() > most_bytes:
+            return None
+    return seen
 
 
 class Pieces(NamedTuple):
@@ -118,6 +137,22 @@ class Pieces(NamedTuple):
     last: Integers  # the token after the last
     is_bounded: Booleans  # whether some row sees only a part
 
+    @property
+    def n_keys(self) -> Integers:
+        """The length of each."""
+        return self.last - self.first
+
+    def at(self, index: Integers | slice) -> "Pieces":
+        """Return some of them."""
+        return self._make(column[index] for column in self)
+
+    def cut_to(self, most_keys: int) -> "Pieces":
+        """Return the same keys in pieces of at most `most_keys`."""
+        n_parts = -(-self.n_keys // most_keys)
+        parts = self.at(whole := np.repeat(np.arange(len(n_parts)), n_parts))
+        first = parts.first + most_keys * (np.arange(len(whole)) - (n_parts.cumsum() - n_parts)[whole])
+        return parts._replace(first=first, last=np.minimum(first + most_keys, parts.last))
+
 
 @dataclass(frozen=True, slots=True)
 class Seen:
@@ -129,11 +164,29 @@ class Seen:
     spans: Integers
     pieces: Pieces
 
+    @property
+    def n_bytes(self) -> Integers:
+        """Size of the bounds of each piece."""
+        heights = self.ends[:, 1] - self.ends[:, 0]
+        return 2 * np.int32().itemsize * heights[self.pieces.block] * self.pieces.is_bounded
+
+    def of_blocks(self, of_pieces: Integers | Booleans) -> Integers:
+        """Return the sum over the pieces of each block."""
+        return np.bincount(self.pieces.block, of_pieces, len(self.ends)).astype(np.int64)
+
+    def in_parts(self, most_keys: int, most_bytes: int) -> Iterator[Tables]:
+        """Yield tables of the only block, each with its next pieces."""
+        n_bytes = self.n_bytes
+        for outer in groups_up_to(self.pieces.n_keys, most_keys):
+            for inner in groups_up_to(n_bytes[outer.start : outer.stop], most_bytes):
+                some = outer[inner.start : inner.stop]
+                part = replace(self, pieces=self.pieces.at(slice(some.start, some.stop)))
+                yield part.table(range(1))._replace(begins=some.start == 0, ends=some.stop == len(n_bytes))
+
     def table(self, blocks: range) -> Tables:
         """Return the table of some of the blocks."""
         cuts = np.searchsorted(self.pieces.block, np.arange(blocks.start, blocks.stop + 1))
-        some: list[Any] = [column[cuts[0] : cuts[-1]] for column in self.pieces]
-        block, layer, chunk, first, last, is_bounded = some
+        block, layer, chunk, first, last, is_bounded = self.pieces.at(slice(cuts[0], cuts[-1]))
         heights = self.ends[block, 1] - self.ends[block, 0]
         n_bounds = 2 * heights * is_bounded
         at, bounds = (np.cumsum(n_bounds) - n_bounds) * is_bounded, np.empty(n_bounds.sum(), np.int32)
