@@ -15,6 +15,7 @@ from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.conversion import as_mask
+from cqs.masks.global_queries import with_global_keys
 from cqs.masks.samples import check_subclasses
 from cqs.types import Array, DType
 from cqs.units import shortened
@@ -121,7 +122,7 @@ class AttentionProblem:
             value_width=E,
             dtype=dtypes["q"],
             scale=_checked_scale(scale, D),
-            mask=_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S),
+            mask=with_global_keys(_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S)),
         )
         check_subclasses(problem.mask, (*batch, H), T, S)
         return problem

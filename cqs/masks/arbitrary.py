@@ -17,6 +17,7 @@ from cqs.functions.probing import checked_calling, needed_calling, refusing_shar
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
+from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
 from cqs.masks.deferred import Deferrable
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
@@ -102,6 +103,7 @@ class Dense(Deferrable, EvaluatedMask):
         """Expand the last two axes to T and S, without a copy. Raise a `ShapeError` if the shape does not broadcast.
 
         An array that only hides padding becomes a rule, which takes much less time if there are many batch entries.
+        So does one that only chooses queries, if there are many keys.
         """
         self._renew()
         full, shape = (*batch, n_heads, n_queries, n_keys), self.array.shape
@@ -113,6 +115,8 @@ class Dense(Deferrable, EvaluatedMask):
             if padding is not None:
                 return padding.bind(batch, n_heads, n_queries, n_keys)
         own = unexpanded(self.array)
+        if own.shape[-1] == 1 and own.shape[-2] > _FEW_ROWS and n_keys >= MANY_KEYS:
+            return ChosenQueries(np.asarray(own)[..., 0])
         head_step = repeats_along(own, -3) if own.shape[-2] <= _FEW_ROWS or own.shape[-3:-2] == (1,) else 1
         bound = Dense(np.broadcast_to(self.array, (*self.lead, n_queries, n_keys)))
         object.__setattr__(bound, "_head_step", head_step)

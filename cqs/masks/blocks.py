@@ -86,6 +86,17 @@ class Blocks(Deferrable):
         object.__setattr__(self, "_is_ragged", per_row > most or n_edges > most_padded)
         object.__setattr__(self, "_turns", _turns_of(layout, 0 if self._is_ragged else n_edges))
 
+    @classmethod
+    def of_few_keys(cls, seen: Booleans) -> Self:
+        """Return the mask of an array `(..., 1, S)`. It is not copied, and memory is proportional to the keys seen."""
+        keys = [np.flatnonzero(seen[index]) for index in np.ndindex(*seen.shape[:-1])]
+        of_rows = [np.setdiff1d(np.setxor1d(x, x + 1), (0, seen.shape[-1])) for x in keys]
+        n_edges = max(map(len, of_rows))
+        turns = np.array([np.pad(x, (0, n_edges - len(x))) for x in of_rows], np.int32)
+        mask = cls(seen[..., :1], (_LARGEST, 1))._with(seen, turns.reshape(*seen.shape[:-1], n_edges))
+        object.__setattr__(mask, "_head_step", repeats_along(seen, -3))
+        return mask
+
     @property
     def arrays(self) -> tuple[Booleans, ...]:
         """The layout."""

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from cqs.masks import Dense, Mask
 from cqs.masks.algebra import operands_of, outline_of
+from cqs.masks.chosen_queries import MANY_KEYS
+from cqs.masks.global_queries import ROWS_APART, global_parts
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
@@ -82,6 +84,8 @@ class CallShape:
         Whether the compiled kernel may take single rows: if the mask `may_scatter`, or has an array of pairs.
     masks_differ : bool
         Whether batch entries or heads have masks of their own.
+    has_global_queries : bool
+        Whether the mask has `global_parts`.
     """
 
     batch: int
@@ -101,6 +105,7 @@ class CallShape:
     n_edges: int = 0
     may_split_rows: bool = False
     masks_differ: bool = False
+    has_global_queries: bool = False
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
@@ -124,6 +129,7 @@ class CallShape:
             n_edges=p.mask.n_edges,
             may_split_rows=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
             masks_differ=not p.mask.is_shared,
+            has_global_queries=sizes.call_keys >= MANY_KEYS and bool(global_parts(p.mask)),
         )
 
     @property
@@ -136,6 +142,11 @@ class CallShape:
         """Most blocks of rows that the mask adds in the compiled kernel."""
         step = 1 if self.may_split_rows else self.query_step
         return -(-self.n_queries // step) if step else 0
+
+    @property
+    def n_global_blocks(self) -> int:
+        """Most blocks of rows that global queries add, in any kernel."""
+        return 2 * -(-self.n_queries // ROWS_APART) * self.has_global_queries
 
     @property
     def is_shared(self) -> bool:

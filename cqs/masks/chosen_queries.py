@@ -1,0 +1,80 @@
+"""The rule that an array with one boolean for each query becomes, so that its pairs need not be evaluated."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from cqs.broadcasting import index_before_broadcast
+from cqs.masks.mask import Mask
+from cqs.masks.spans import clipped
+from cqs.pickling import reduce_compactly
+from cqs.types import Booleans, Integers
+
+__all__ = ["MANY_KEYS", "ChosenQueries"]
+
+MANY_KEYS = 2048  # from which it pays to treat the queries that see them apart from the others
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ChosenQueries(Mask):
+    """Queries see all keys where an array `(..., T)` is True, and else none. Unlike `Ranges`, it takes no memory."""
+
+    are_chosen: Booleans
+
+    __reduce__ = reduce_compactly
+
+    @property
+    def arrays(self) -> tuple[Booleans, ...]:
+        """The array."""
+        return (self.are_chosen,)
+
+    @property
+    def lead(self) -> tuple[int, ...]:
+        """Shape of the axes before queries."""
+        return self.are_chosen.shape[:-1]
+
+    @property
+    def has_spans(self) -> bool:
+        """True: they are all keys, or none."""
+        return True
+
+    @property
+    def _of_one_head(self) -> Booleans:
+        return self.are_chosen.reshape(self.are_chosen.shape[-1])
+
+    def at(self, index: tuple[int, ...]) -> Mask:
+        """Return the mask of one batch entry and head, as a view."""
+        return ChosenQueries(self.are_chosen[index_before_broadcast(index, self.lead)])
+
+    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
+        """Bind the array that this was made of."""
+        from cqs.masks.arbitrary import Dense
+
+        return Dense(self.are_chosen[..., None]).bind(batch, n_heads, n_queries, n_keys)
+
+    def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
+        """Look up the queries. Only for an array without batch entries and heads."""
+        return np.broadcast_to(self._of_one_head[q_idx], np.broadcast_shapes(q_idx.shape, k_idx.shape))
+
+    def block(self, rows: range, cols: range) -> Booleans:
+        """Return `visible` for a rectangle. NumPy combines a broadcast column far more slowly than it repeats it."""
+        return self._of_one_head[rows.start : rows.stop, None].repeat(len(cols), axis=1)
+
+    def edges(self, queries: Integers) -> Integers:
+        """Return no edges."""
+        return np.empty((len(queries), 0), np.int64)
+
+    def spans(self, queries: Integers, cols: range) -> Integers:
+        """Return all of `cols`, or nothing."""
+        return clipped(cols.start, self._of_one_head[queries] * np.int64(cols.stop), cols)
+
+    def count(self, rows: range, cols: range) -> int:
+        """Count the chosen queries."""
+        return int(np.count_nonzero(self.are_chosen[..., rows.start : rows.stop])) * len(cols)
+
+    def reach(self, rows: range, cols: range) -> tuple[range, ...]:
+        """Return all of `cols` if any of the queries is chosen."""
+        return (cols,) if self.count(rows, cols) else ()
+
+    def __repr__(self) -> str:
+        return f"ChosenQueries(<bool array of shape {self.are_chosen.shape}>)"

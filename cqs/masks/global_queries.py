@@ -1,0 +1,72 @@
+"""Global queries: those that see many keys while their neighbours see few, as in Longformer.
+
+A block of rows computes all keys that any of them sees. So kernels give such queries blocks of their own.
+"""
+
+from itertools import pairwise
+
+import numpy as np
+
+from cqs.broadcasting import unexpanded
+from cqs.masks.algebra import And, Or
+from cqs.masks.arbitrary import Dense
+from cqs.masks.blocks import Blocks
+from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
+from cqs.masks.mask import MOST_SEGMENTS, Mask
+from cqs.masks.ranges import Ranges
+from cqs.masks.runs import merged, runs_around
+
+__all__ = ["ROWS_APART", "global_parts", "global_queries", "with_global_keys"]
+
+ROWS_APART = 16  # queries between two global ones, which take as long to compute as to read all keys again
+_KEYS_APART = 100  # on average, from which global keys take less time as a rule than as an array
+_TIMES_USUAL = 4  # the keys of a usual query, which a global one sees beyond `MANY_KEYS`
+
+
+def global_parts(mask: Mask, is_in_union: bool = False) -> list[Mask]:
+    """Return the parts of a mask that may make some queries global."""
+    if isinstance(mask, And | Or):
+        return [x for part in mask.parts() for x in global_parts(part, is_in_union or isinstance(mask, Or))]
+    return [mask] if is_in_union and type(mask) in (Ranges, ChosenQueries) else []
+
+
+def with_global_keys(mask: Mask) -> Mask:
+    """Return a bound mask with rules for arrays of few keys in unions that have global queries.
+
+    All pairs of such a union would be evaluated. Without global queries, compiled loops are faster with the array.
+    """
+    if mask.has_edges:
+        return mask
+    if isinstance(mask, And):
+        return type(mask)(with_global_keys(mask.left), with_global_keys(mask.right))
+    if isinstance(mask, Or) and global_parts(mask) and (rules := _as_rules(mask)).has_edges:
+        return rules
+    return mask
+
+
+def _as_rules(mask: Mask) -> Mask:
+    if isinstance(mask, And | Or):
+        return type(mask)(_as_rules(mask.left), _as_rules(mask.right))
+    if type(mask) is not Dense:
+        return mask
+    seen, (n_queries, n_keys) = np.asarray(unexpanded(mask.array)), mask.array.shape[-2:]
+    if seen.shape[-2:] != (1, n_keys) or min(n_queries, n_keys) < MANY_KEYS or not seen.size:
+        return mask
+    return Blocks.of_few_keys(seen) if _KEYS_APART * seen.sum(axis=-1).max() <= n_keys else mask
+
+
+def global_queries(parts: list[Mask], rows: range, cols: range) -> tuple[range, ...]:
+    """Return runs around the queries that see unusually many of `cols` by some part. Small gaps are closed.
+
+    >>> part = Ranges(0, 5000 * np.isin(np.arange(100), [3, 5, 70]))
+    >>> global_queries([part], range(100), range(5000))
+    (range(3, 6), range(70, 71))
+    """
+    runs: list[range] = []
+    for part in parts:
+        for first, stop in pairwise([*rows[::MOST_SEGMENTS], rows.stop]):
+            starts, stops = part.all_spans(np.arange(first, stop), cols)[:, 0]
+            if (n_seen := stops - starts).max() >= MANY_KEYS:
+                is_global = n_seen >= MANY_KEYS + _TIMES_USUAL * np.sort(n_seen)[len(n_seen) // 2]
+                runs += runs_around([(first, is_global)], ROWS_APART, few=0)
+    return merged(runs, ROWS_APART)
