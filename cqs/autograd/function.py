@@ -185,7 +185,7 @@ class Attention(_Function):
             ctx.mark_non_differentiable(wide)
         if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
             x = x._replace(mask=unexpanded(x.mask).clone().expand(x.mask.shape))
-        _keep(ctx, out if wide is None else wide, lse, *x)
+        _keep(ctx, x, results=Forward(out if wide is None else wide, lse))
 
     @staticmethod
     def backward(ctx: Any, dout: Array | None, dlse: Array | None, _: None) -> Results:
@@ -221,7 +221,7 @@ class Gradients(_Function):
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
         """Keep all arguments, in case the gradients are differentiated."""
         ctx.options, *arguments = inputs
-        _keep(ctx, *arguments)
+        _keep(ctx, arguments)
 
     @staticmethod
     def backward(ctx: Any, *direction: Array | None) -> Results:
@@ -262,7 +262,7 @@ class Tangents(_Function):
         """Keep results and arguments."""
         (ctx.options, *arguments), known = inputs, OutputTangents(*output)
         ctx.mark_non_differentiable(known.out, known.total)
-        _keep(ctx, *known, *arguments)
+        _keep(ctx, arguments, results=known)
 
     @staticmethod
     def backward(ctx: Any, dout: Array | None, dlse: Array | None, *_: None) -> Results:
@@ -317,12 +317,13 @@ class RoundingErrors(_Function):
         return (rest_of(lse, x.q, x.k, *options.of_pass(x)),)
 
 
-def _keep(ctx: Any, *kept: Any) -> None:
-    """Save tensors and other arguments for both modes. PyTorch raises an error if a tensor is changed meanwhile."""
-    tensors = [x if is_tensor(x) else None for x in kept]
-    ctx.save_for_backward(*tensors)
-    ctx.save_for_forward(*tensors)
-    ctx.others = [None if is_tensor(x) else x for x in kept]
+def _keep(ctx: Any, arguments: Sequence[Any], results: Sequence[Array] = ()) -> None:
+    """Save results and arguments for both modes. PyTorch raises an error if a tensor is changed meanwhile."""
+    tensors = [x if is_tensor(x) else None for x in arguments]
+    ctx.save_for_backward(*results, *tensors)
+    # results refer to `ctx`, and PyTorch never clears these if a checkpoint stops recomputing here
+    ctx.save_for_forward(*(x.detach() for x in results), *tensors)
+    ctx.others = [None if is_tensor(x) else x for x in (*results, *arguments)]
     ctx.set_materialize_grads(False)  # so that the gradient of an unused result is None
 
 

@@ -135,8 +135,8 @@ class Threads:
                     raise helper.error
         except BaseException:  # including KeyboardInterrupt
             queue.call_off()
-            for _ in _started(helpers):  # the caller may now change the arrays that they write to
-                pass
+            for helper in _started(helpers):  # the caller may now change the arrays that they write to
+                helper.error = None  # its traceback refers to the helper, and to those arrays
             raise
         finally:
             self._n_asked.pop(queue, None)

@@ -238,6 +238,8 @@ class ExecutorEngine:
             stop.set()
             if isinstance(self.executor, ThreadPoolExecutor):
                 wait(running)
+            pending.clear()  # futures hold errors, whose tracebacks hold this frame
+            del running
 
     def _most_in_flight(self, setting: Setting) -> int:
         in_flight = min(self.in_flight, max(setting.in_flight, setting.threads * setting.is_advice))

@@ -26,6 +26,8 @@ def result_of(future: Future[Result], executor: Executor) -> Result:
             raise
         traceback, error.__traceback__ = error.__traceback__, None
         raise copy(error).with_traceback(traceback) from error.__cause__
+    finally:
+        del future  # which holds the error, whose traceback holds this frame
 
 
 def _dask_client(executor: Executor) -> Any:

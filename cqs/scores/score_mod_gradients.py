@@ -118,7 +118,8 @@ def with_vjp(
     that `score_mod` captures.
     """
     torch: Any = import_module("torch")
-    as_it_is = torch.autograd.graph.saved_tensors_hooks(lambda x: x, lambda x: x)  # in place of a checkpoint's hooks
+    # in place of a checkpoint's hooks; a result that is saved with its history would keep itself alive
+    as_it_is = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
     with torch.inference_mode(False), torch.enable_grad(), as_it_is:
         input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
         new = score_mod(input_scores.requires_grad_(), queries, keys)

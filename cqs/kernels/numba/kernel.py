@@ -7,7 +7,7 @@ AMX, which is as exact and takes at most half of the time.
 """
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
@@ -243,6 +243,12 @@ class _Call:
         """Lock for small blocks of the NumPy kernel. Two threads would take twice as long, waiting for the GIL."""
         return threading.Lock()
 
+    @lazy_property
+    def _are_zero(self) -> Callable[[Index], bool]:
+        """Tells whether all values of a key head are 0. To look for each block would take quadratic time."""
+        chunks = self._gathered[1]
+        return lru_cache(lambda head: not any(chunk.v[head].any() for chunk in chunks))
+
     def _plain_of(self, entry: int, head: int) -> numpy_threads.Call:
         """Return `plain`, and keep it for the next blocks with the same mask and scores."""
         variation, thread = self.cut.variation, threading.get_ident()
@@ -376,7 +382,7 @@ class _Call:
         """
         batch = tuple(map(int, np.unravel_index(entry, self.q.shape[:-3]))) if self.q.ndim > 3 else ()
         out = self.result.out[(*batch, slice(head, head + n_heads), slice(rows.start, rows.stop))]
-        if not out.any() and not any(chunk.v[(*batch, kv_head)].any() for chunk in self._gathered[1]):
+        if not out.any() and self._are_zero((*batch, kv_head)):
             return  # means of zeros are exactly zero
         first = head - kv_head * self.cut.shape.shared
         for r in range(n_heads):
