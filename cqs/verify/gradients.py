@@ -232,7 +232,8 @@ class _BackwardPass:
         q, dout = (_finite(name, x.rows(head, numbers)) for name, x in (("q", forward.q), ("dout", self.dout)))
         lse = forward.lse[head][None, numbers, None]
         if (is_coarse := coarse_rows(lse.astype(forward.problem.accumulator_dtype))).any():
-            rule, remedy = "be small enough that weights follow from it", "if a bias hides that row, use a mask"
+            rule = "be small enough that weights follow from it"
+            remedy = "if a bias hides that row, use a mask; else try `cqs.testing.assert_exact_gradients`"
             got = f"{lse[is_coarse][0]:.3g} at {(*head, int(numbers[is_coarse.ravel()][0]))}"
             raise OptionError.of("lse", rule, got, remedy)
         dlse = None if self.dlse is None else np.where(lse == -np.inf, 0, self.dlse[head][None, numbers, None])
