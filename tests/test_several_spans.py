@@ -58,7 +58,8 @@ def test_many_narrow_gaps_are_computed() -> None:
 
 def times_computed(region: Region, table: Tables) -> np.ndarray:
     """Return how often a table shows each pair of query and key."""
-    times, keys = np.zeros((N, N), int), np.arange(N)
+    n_tokens = max(N, region.key_hull.stop)
+    times, keys = np.zeros((n_tokens, n_tokens), np.int8), np.arange(n_tokens)
     for top, bottom, first_piece, end in table.blocks.tolist():
         for chunk, first, n, kind, at, _ in table.pieces[first_piece:end].tolist():
             bounds = table.bounds[at : at + 2 * (bottom - top)] if kind == BOUNDED else np.array([0, n])

@@ -14,7 +14,7 @@ from cqs.caching import lazy_property
 from cqs.masks.arbitrary import Dense
 from cqs.masks.bands import NoMask
 from cqs.masks.blocks import Blocks
-from cqs.masks.cases import Cases, count_by_cases, counts_of_heads
+from cqs.masks.cases import Cases, count_by_cases, counts_by_cases
 from cqs.masks.complement import OF_FIRST_KEYS, Not
 from cqs.masks.conversion import as_mask
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
@@ -103,9 +103,8 @@ class _Pair(Mask):
         return self.all_spans(queries, cols)[:, 0] if self.has_spans else Mask.spans(self, queries, cols)
 
     def counts_before(self, rows: range, cols: range, cuts: Integers) -> Integers:
-        """Count the layouts of all heads together, if there are many."""
-        counts = counts_of_heads(self, cases_of(self), rows, cols, cuts)
-        return Mask.counts_before(self, rows, cols, cuts) if counts is None else counts
+        """Count blocks and the rest of the mask apart, if that is faster."""
+        return counts_by_cases(self, cases_of(self), rows, cols, cuts)
 
     def parts(self) -> Iterator[Mask]:
         """Yield the masks of a chain such as `a & b & c`, however it is bracketed."""

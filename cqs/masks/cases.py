@@ -7,15 +7,16 @@ two are asked separately, and no query is asked about all edges.
 
 import math
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
 from cqs.masks.bands import NoMask
 from cqs.masks.blocks import Blocks
-from cqs.masks.mask import MOST_SEGMENTS, Mask
+from cqs.masks.mask import MOST_SEGMENTS, Mask, summed_up_to
 from cqs.types import Integers
 
-__all__ = ["Cases", "count_by_cases", "counts_of_heads"]
+__all__ = ["Cases", "count_by_cases", "counts_by_cases"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,7 @@ def count_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range) ->
     """Return `mask.count`, in O(rows + blocks) if the mask has `cases`, and these have no blocks."""
     if cases is None or any(case.query_step for case in cases.shown) or not (rows and cols and math.prod(mask.lead)):
         return Mask.count(mask, rows, cols)
-    if (counts := counts_of_heads(mask, cases, rows, cols, np.array([cols.stop]))) is not None:
+    if (counts := _counts_of_heads(mask, cases, rows, cols, np.array([cols.stop]))) is not None:
         return int(counts[0])
     blocks, inside = cases.blocks, cases.inside
     if cases.outside is not None:
@@ -71,7 +72,25 @@ def count_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range) ->
     return sum(_count_inside(blocks, inside, queries, cols) for queries in some_rows)
 
 
-def counts_of_heads(mask: Mask, cases: Cases | None, rows: range, cols: range, cuts: Integers) -> Integers | None:
+def counts_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range, cuts: Integers) -> Integers:
+    """Return `mask.counts_before`, in O(rows + blocks) if all rows have the same blocks, as with global keys."""
+    if (counts := _counts_of_heads(mask, cases, rows, cols, cuts)) is not None:
+        return counts
+    if cases is None or cases.blocks.query_step < rows.stop or not (rows and all(x.most_spans for x in cases.shown)):
+        return Mask.counts_before(mask, rows, cols, cuts)
+    counts = np.zeros(len(cuts), np.int64)
+    for head in np.ndindex(*mask.lead):
+        (starts,), (stops,), (is_inside,) = cases.blocks.at(head).segments_of(np.array([rows.start]), cols)
+        for case, applies in zip(cases.shown, (is_inside, ~is_inside), strict=False):
+            # numbers each key by how many before it belong to the case
+            numbered = partial(np.interp, xp=[cols.start, *stops], fp=[0, *np.cumsum((stops - starts) * applies)])
+            for ends in case.at(head)._runs(rows, cols):
+                first, last, limits = (numbered(x).astype(np.int64) for x in (*ends, cuts))
+                counts += summed_up_to(last, limits) - summed_up_to(first, limits)
+    return counts
+
+
+def _counts_of_heads(mask: Mask, cases: Cases | None, rows: range, cols: range, cuts: Integers) -> Integers | None:
     """Return `mask.counts_before` from the sum of the layouts of its heads; None if `Blocks.counts_under` does."""
     if cases is None or type(cases.blocks) is not Blocks:
         return None

@@ -19,7 +19,7 @@ from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
 from cqs.masks.spans import cuts_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "unselected_error"]
+__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "summed_up_to", "unselected_error"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 MOST_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
@@ -179,7 +179,7 @@ class Mask(Combinable, ABC):
         """
         counts = np.zeros(len(cuts), np.int64)
         for starts, stops in self._runs(rows, cols):
-            counts += _summed_up_to(stops, cuts) - _summed_up_to(starts, cuts)
+            counts += summed_up_to(stops, cuts) - summed_up_to(starts, cuts)
         return counts
 
     def segments(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers, Booleans]]:
@@ -347,7 +347,7 @@ def _blocks(rows: range, cols: range) -> Iterator[tuple[range, range]]:
             top, size = bottom, min(2 * size, MOST_PAIRS)
 
 
-def _summed_up_to(numbers: Integers, limits: Integers) -> Integers:
+def summed_up_to(numbers: Integers, limits: Integers) -> Integers:
     """Return, for each limit, the sum of `min(number, limit)` over all numbers."""
     numbers = np.sort(numbers)
     n_smaller, sums = np.searchsorted(numbers, limits), np.concatenate([[0], np.cumsum(numbers)])

@@ -8,7 +8,7 @@ runs of keys they see. A mask of several spans without blocks, such as `window |
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -89,8 +89,11 @@ def tables_of_steps(
 def tables_of_block(
     region: Region, sizes: Sequence[int], rows: range, most_keys: int, most_bytes: int
 ) -> Iterator[Tables] | None:
-    """Return the tables of a block that is too large for one, as with a global token. See `tables_of_steps`."""
-    seen = _seen_by(region, sizes, [rows], most_bytes)
+    """Return the tables of a block that is too large for one, as with a global token.
+
+    None if `tables_of_steps` returns that. Also without blocks in the mask: halving finds its few mixed parts.
+    """
+    seen = _seen_by(region, sizes, [rows], most_bytes) if region.mask.query_step else None
     if seen is None or not len(seen.pieces.block):
         return None
     return replace(seen, pieces=seen.pieces.cut_to(most_keys)).in_parts(most_keys, most_bytes)
@@ -122,7 +125,7 @@ def _seen_by(region: Region, sizes: Sequence[int], blocks: Sequence[range], most
     seen = Seen(region, ends, places, spans, pieces_of(region, runs[:, 0], met, every))
     if (is_large := seen.of_blocks(seen.n_bytes) > most_bytes).any():
         is_fine = seen.of_blocks(seen.pieces.n_keys) < _LEAST_KEYS * seen.of_blocks(seen.pieces.is_bounded)
-        if is_fine[is_large].any() or n_layers(cases) > FEW_LAYERS or seen.n_bytes.max() > most_bytes:
+        if not step or is_fine[is_large].any() or n_layers(cases) > FEW_LAYERS or seen.n_bytes.max() > most_bytes:
             return None
     return seen
 
@@ -144,7 +147,8 @@ class Pieces(NamedTuple):
 
     def at(self, index: Integers | slice) -> "Pieces":
         """Return some of them."""
-        return self._make(column[index] for column in self)
+        columns: list[Any] = [column[index] for column in self]
+        return Pieces(*columns)
 
     def cut_to(self, most_keys: int) -> "Pieces":
         """Return the same keys in pieces of at most `most_keys`."""
