@@ -150,7 +150,7 @@ class BackwardCandidate(GradientCandidate):
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
         tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated
-        tables += UNIT_BYTES * (call.n_small_blocks + call.n_global_blocks)
+        tables += UNIT_BYTES * (call.n_small_blocks + call.n_unlike_blocks)
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property

@@ -11,8 +11,7 @@ from itertools import accumulate, pairwise
 from math import inf, prod
 
 from cqs.kernels.region import Region
-from cqs.masks.chosen_queries import MANY_KEYS
-from cqs.masks.global_queries import ROWS_APART, global_parts, global_queries
+from cqs.kernels.unlike_rows import unlike_rows_apart
 from cqs.schedule.block_sizes import LEAST_STEP
 from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
@@ -30,7 +29,6 @@ __all__ = [
 ]
 
 _LOCAL_ROWS = 256  # of a block under a narrow window; with fewer, Python takes more time than they save
-_BLOCK_PAIRS, _EDGE_PAIRS = 60_000, 2000  # that array code computes in the time of another block, and of its edges
 _GAIN_OF_STEPS, _GAIN_OF_HALVES = 2.0, 1.2  # least ratio of pairs that is worth many small blocks, or two
 
 
@@ -51,7 +49,7 @@ def row_blocks(
     A block has at most `most` rows, or `most_masked` where the mask hides something. If another task owns some of the
     rectangles, each run of queries begins a new block. Runs of at most `small` rows may still share one; see
     `worth_one_piece`. Under a block-sparse mask, blocks also end where those of the mask do, if they then have at least
-    `least` rows; see `Mask.query_step`. Global queries get blocks of their own. All other cuts leave multiples of
+    `least` rows; see `Mask.query_step`. They are cut by `unlike_rows_apart`. All other cuts leave multiples of
     `lanes` rows, which fill the vectors of compiled loops.
     """
     heights = list(map(len, region.queries))
@@ -67,7 +65,8 @@ def row_blocks(
     blocks = []
     for run in (range(starts[first], starts[stop]) for first, stop in pairwise(cuts)):
         is_run_masked = is_masked and region.hides_from(run)
-        for part in _global_apart(region, _steps(region, starts, run, least), lanes > 1) if is_run_masked else [run]:
+        parts = unlike_rows_apart(region, _steps(region, starts, run, least), lanes > 1) if is_run_masked else [run]
+        for part in parts:
             blocks += _in_vectors(part, most_masked if is_run_masked else most, lanes)
     return blocks
 
@@ -99,24 +98,9 @@ def _steps(region: Region, starts: Sequence[int], rows: range, least: int) -> li
     return [range(*pair) for pair in pairwise([*cuts, rows.stop])]
 
 
-def _global_apart(region: Region, blocks: list[range], is_compiled: bool) -> list[range]:
-    """Cut consecutive blocks of rows before and after `global_queries`, unless these are too many."""
-    mask, n_keys = region.mask, region.n_columns
-    if n_keys < MANY_KEYS or not mask.has_edges or not (parts := [x for x in global_parts(mask) if x.is_shared]):
-        return blocks
-    of_run = ROWS_APART + (0 if is_compiled else (_BLOCK_PAIRS + _EDGE_PAIRS * mask.n_edges) // n_keys)  # cost in rows
-    cuts = {blocks[0].start, *(rows.stop for rows in blocks)}
-    for i, rows in region.query_runs(range(blocks[0].start, blocks[-1].stop)):
-        shift = int(region.query_shifts[i, 1])
-        runs = global_queries(parts, range(rows.start + shift, rows.stop + shift), region.key_hull)
-        if sum(len(run) + of_run for run in runs) < len(rows):
-            cuts |= {end - shift for run in runs for end in (run.start, run.stop)}
-    return [range(*pair) for pair in pairwise(sorted(cuts))]
-
-
 def sparse_rows(region: Region, rows: range) -> list[range]:
-    """Cut a block of rows around global queries, and by the blocks or the window of a mask."""
-    return [part for some in _global_apart(region, [rows], is_compiled=False) for part in _by_pattern(region, some)]
+    """Cut a block of rows between unlike rows, and by the blocks or the window of a mask."""
+    return [part for some in unlike_rows_apart(region, [rows], is_compiled=False) for part in _by_pattern(region, some)]
 
 
 def _by_pattern(region: Region, rows: range) -> list[range]:

@@ -26,7 +26,7 @@ from cqs.kernels.hidden import hide
 from cqs.kernels.numpy_unit import UnitBuffers, attend_unit
 from cqs.kernels.region import Region
 from cqs.kernels.stacked import StackRegions
-from cqs.masks.global_queries import global_parts
+from cqs.kernels.unlike_rows import may_have_unlike_rows
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import HeadBlock
@@ -162,7 +162,7 @@ class Call:
     def largest(self) -> UnitShape:
         """Sizes of the largest unit, which determine the sizes of the buffers, and the most columns of a block."""
         rows = max(map(len, self.blocks))
-        if self.region.mask.query_step or global_parts(self.region.mask):  # blocks may have fewer rows than planned
+        if self.region.mask.query_step or may_have_unlike_rows(self.region.mask):  # blocks may be lower than planned
             rows = max(rows, numpy_rows(self.q.shape[-2], self.shape.widest_bytes, self.block_bytes, 0))
         unit = numpy_unit(self.shape, self.block_bytes, rows)
         if self.masks_differ and not is_short(self.shape.n_queries, self.shape.n_keys, self.block_bytes):

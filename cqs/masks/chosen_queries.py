@@ -1,10 +1,12 @@
 """The rule that an array with one boolean for each query becomes, so that its pairs need not be evaluated."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from cqs.broadcasting import index_before_broadcast
+from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast
+from cqs.errors import ShapeError
 from cqs.masks.mask import Mask
 from cqs.masks.spans import clipped
 from cqs.pickling import reduce_compactly
@@ -47,10 +49,16 @@ class ChosenQueries(Mask):
         return ChosenQueries(self.are_chosen[index_before_broadcast(index, self.lead)])
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Bind the array that this was made of."""
-        from cqs.masks.arbitrary import Dense
+        """Raise a `ShapeError` if this was made for other queries."""
+        shape, full = self.are_chosen.shape, (*batch, n_heads, n_queries)
+        if not broadcasts(shape, full) or shape[-1] != n_queries:
+            raise ShapeError.of("mask", f"be made for (*B, H, T) = {full}", f"shape {shape}", "give the array itself")
+        return self
 
-        return Dense(self.are_chosen[..., None]).bind(batch, n_heads, n_queries, n_keys)
+    def spans_of(self, entries: Sequence[tuple[int, ...]], queries: Integers, cols: range) -> Integers:
+        """Look up the queries of all these heads at once."""
+        stops = self.are_chosen[(*indices_before_broadcast(entries, self.lead), queries[None])] * np.int64(cols.stop)
+        return np.broadcast_to(clipped(cols.start, stops, cols), (2, len(entries), len(queries)))
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the queries. Only for an array without batch entries and heads."""

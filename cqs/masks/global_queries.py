@@ -8,13 +8,14 @@ from itertools import pairwise
 import numpy as np
 
 from cqs.broadcasting import unexpanded
-from cqs.masks.algebra import And, Or
+from cqs.masks.algebra import And, Or, cases_of
 from cqs.masks.arbitrary import Dense
 from cqs.masks.blocks import Blocks
 from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
 from cqs.masks.mask import MOST_SEGMENTS, Mask
 from cqs.masks.ranges import Ranges
 from cqs.masks.runs import merged, runs_around
+from cqs.masks.spans import FEW_SPANS
 
 __all__ = ["ROWS_APART", "global_parts", "global_queries", "with_global_keys"]
 
@@ -27,20 +28,21 @@ def global_parts(mask: Mask, is_in_union: bool = False) -> list[Mask]:
     """Return the parts of a mask that may make some queries global."""
     if isinstance(mask, And | Or):
         return [x for part in mask.parts() for x in global_parts(part, is_in_union or isinstance(mask, Or))]
-    return [mask] if is_in_union and type(mask) in (Ranges, ChosenQueries) else []
+    is_wide = type(mask) is ChosenQueries or (type(mask) is Ranges and mask.longest >= MANY_KEYS)
+    return [mask] if is_in_union and is_wide else []
 
 
 def with_global_keys(mask: Mask) -> Mask:
     """Return a bound mask with rules for arrays of few keys in unions that have global queries.
 
-    All pairs of such a union would be evaluated. Without global queries, compiled loops are faster with the array.
+    All pairs of such a union would be evaluated. Without global queries, or beside many spans, the array is faster.
     """
     if mask.has_edges:
         return mask
     if isinstance(mask, And):
         return type(mask)(with_global_keys(mask.left), with_global_keys(mask.right))
-    if isinstance(mask, Or) and global_parts(mask) and (rules := _as_rules(mask)).has_edges:
-        return rules
+    if isinstance(mask, Or) and global_parts(mask) and (cases := cases_of(rules := _as_rules(mask))):
+        return rules if all(0 < case.most_spans <= FEW_SPANS for case in cases.shown) else mask
     return mask
 
 

@@ -59,6 +59,7 @@ class Ranges(Deferrable):
     starts: npt.NDArray[Any] | int  # arrays of int64 of the same shape after initialisation
     stops: npt.NDArray[Any] | int
     _head_step: int = field(init=False, repr=False)
+    longest: int = field(init=False, repr=False)  # of all ranges that were given
 
     __reduce__ = reduce_compactly
 
@@ -72,12 +73,14 @@ class Ranges(Deferrable):
             raise ShapeError.of("stops", rule, f"shape {stops.shape}", remedy) from None
         for x in bounds:  # not views of one array, which `torch.compile` 2.10 cannot take if it is read-only
             x.flags.writeable = False
-        self._set(bounds[0], bounds[1], gcd(*(repeats_along(x, -2) for x in bounds)))
+        longest = int((stops - starts).max(initial=0))
+        self._set(bounds[0], bounds[1], gcd(*(repeats_along(x, -2) for x in bounds)), longest)
 
-    def _set(self, starts: Integers, stops: Integers, head_step: int) -> None:
+    def _set(self, starts: Integers, stops: Integers, head_step: int, longest: int) -> None:
         object.__setattr__(self, "starts", starts)
         object.__setattr__(self, "stops", stops)
         object.__setattr__(self, "_head_step", head_step)
+        object.__setattr__(self, "longest", longest)
 
     @property
     def _bounds(self) -> tuple[Integers, Integers]:
@@ -125,7 +128,7 @@ class Ranges(Deferrable):
     def _with(self, starts: Integers, stops: Integers) -> "Ranges":
         """Return a mask with other views of the arrays."""
         mask = object.__new__(Ranges)
-        mask._set(starts, stops, self._head_step)
+        mask._set(starts, stops, self._head_step, self.longest)
         return mask
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:

@@ -6,6 +6,7 @@ from cqs.masks import Dense, Mask
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.chosen_queries import MANY_KEYS
 from cqs.masks.global_queries import ROWS_APART, global_parts
+from cqs.masks.packed_caches import LEAST_CACHE, packed_part
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
@@ -43,6 +44,11 @@ def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
 def may_scatter(mask: Mask) -> bool:
     """Whether arrays give each query several spans, as in a graph. The compiled kernel may then take single rows."""
     return bool(mask.arrays and (rules := outline_of(mask)).arrays and rules.most_spans > 1)
+
+
+def _n_unlike_blocks(mask: Mask, n_rows: int, n_keys: int) -> int:
+    of_global = 2 * -(-n_rows // ROWS_APART) if n_keys >= MANY_KEYS and global_parts(mask) else 0
+    return of_global + (0 if packed_part(mask) is None else min(n_rows, n_keys // LEAST_CACHE))
 
 
 def _has_array_of_pairs(mask: Mask) -> bool:
@@ -84,8 +90,8 @@ class CallShape:
         Whether the compiled kernel may take single rows: if the mask `may_scatter`, or has an array of pairs.
     masks_differ : bool
         Whether batch entries or heads have masks of their own.
-    has_global_queries : bool
-        Whether the mask has `global_parts`.
+    n_unlike_blocks : int
+        Most blocks of rows that global queries and packed caches add, in any kernel.
     """
 
     batch: int
@@ -105,7 +111,7 @@ class CallShape:
     n_edges: int = 0
     may_split_rows: bool = False
     masks_differ: bool = False
-    has_global_queries: bool = False
+    n_unlike_blocks: int = 0
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
@@ -129,7 +135,7 @@ class CallShape:
             n_edges=p.mask.n_edges,
             may_split_rows=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
             masks_differ=not p.mask.is_shared,
-            has_global_queries=sizes.call_keys >= MANY_KEYS and bool(global_parts(p.mask)),
+            n_unlike_blocks=_n_unlike_blocks(p.mask, sizes.call_rows, sizes.call_keys),
         )
 
     @property
@@ -142,11 +148,6 @@ class CallShape:
         """Most blocks of rows that the mask adds in the compiled kernel."""
         step = 1 if self.may_split_rows else self.query_step
         return -(-self.n_queries // step) if step else 0
-
-    @property
-    def n_global_blocks(self) -> int:
-        """Most blocks of rows that global queries add, in any kernel."""
-        return 2 * -(-self.n_queries // ROWS_APART) * self.has_global_queries
 
     @property
     def is_shared(self) -> bool:

@@ -139,7 +139,7 @@ def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     limits, a = _Limits.of(call, block_bytes), call.itemsize
     block = min(call.n_heads * limits.rows * limits.columns, block_bytes // 4)
     rows = min(limits.rows, max(call.query_step, LEAST_STEP)) if call.query_step else limits.rows
-    n_units = call.n_heads * (-(-call.n_queries // rows) + call.n_global_blocks)
+    n_units = call.n_heads * (-(-call.n_queries // rows) + call.n_unlike_blocks)
     bytes_held = (
         block * a + limits.rows_in_all * (call.width + 3 * call.value_width + _VECTORS) * a + UNIT_BYTES * n_units
     )
@@ -186,7 +186,7 @@ def _tables(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     if call.is_masked or call.is_bundled:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += _TABLE_COPIES * numba_table_bytes(call, block_bytes) + mask_bytes(call, rows)
-        tables += UNIT_BYTES * (call.n_small_blocks + call.n_global_blocks)
+        tables += UNIT_BYTES * (call.n_small_blocks + call.n_unlike_blocks)
     return tables
 
 

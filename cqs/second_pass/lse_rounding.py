@@ -11,13 +11,11 @@ from concurrent.futures import Executor
 from math import prod
 from typing import Any
 
-import numpy as np
-
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host
 from cqs.call import prepare_call
 from cqs.engines import Engine
 from cqs.kernels.recomputed_weights import coarse_rows
-from cqs.masks import Ranges
+from cqs.masks.chosen_queries import ChosenQueries
 from cqs.partial import LogSum
 from cqs.problem import AttentionProblem
 from cqs.schedule.task import even_cuts
@@ -90,7 +88,7 @@ def rounding_errors(
         Errors in the dtype of `lse`. They take 2 S D operations for each head of a query that has a coarse row.
     """
     xp, coarse = namespace_of(lse=lse), rows_of(lse)
-    seeing = Ranges(0, on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(np.int64) * problem.n_keys)
+    seeing = ChosenQueries(on_host(xp.any(coarse, axis=-2, keepdims=True)))
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
 
     def computed(score_mod: Callable[..., Array] | None, sink_logits: Array | None) -> LogSum:

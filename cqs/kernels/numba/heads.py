@@ -22,6 +22,7 @@ from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.sparse_arrays import are_rows_better_alone, share_shown
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
+from cqs.kernels.unlike_rows import may_have_unlike_rows
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
@@ -143,10 +144,11 @@ class Variation:
     def lanes_a_row(self) -> int:
         """Lanes that a row counts as for `part_of_block`.
 
-        Rows that another pass may leave together count as all: single ones, and the rest after a mask's tall blocks.
+        Rows that another pass may leave together count as all: single or unlike ones, and the rest after tall blocks.
         """
         n_rows = self.region.n_rows
         may_differ = self.has_single_rows or min(self.region.mask.query_step, n_rows) > FEW_LANES
+        may_differ |= self.n_alike * n_rows > FEW_LANES and may_have_unlike_rows(self.region.mask)
         return self.n_alike * (n_rows if may_differ else 1)
 
     @property

@@ -91,9 +91,10 @@ def tables_of_block(
 ) -> Iterator[Tables] | None:
     """Return the tables of a block that is too large for one, as with a global token.
 
-    None if `tables_of_steps` returns that. Also without blocks in the mask: halving finds its few mixed parts.
+    None if `tables_of_steps` returns that. Also for a mask of a few spans: halving finds its few mixed parts.
     """
-    seen = _seen_by(region, sizes, [rows], most_bytes) if region.mask.query_step else None
+    has_many_edges = region.mask.query_step or region.mask.most_spans > FEW_LAYERS
+    seen = _seen_by(region, sizes, [rows], most_bytes) if has_many_edges else None
     if seen is None or not len(seen.pieces.block):
         return None
     return replace(seen, pieces=seen.pieces.cut_to(most_keys)).in_parts(most_keys, most_bytes)
