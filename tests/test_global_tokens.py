@@ -2,6 +2,8 @@
 
 import pickle
 import tracemalloc
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -10,6 +12,7 @@ from allocations import traced
 from test_several_spans import times_computed
 
 import cqs
+from cqs.errors import CQSError
 from cqs.kernels import Region
 from cqs.kernels.blocks import row_blocks, sparse_rows
 from cqs.kernels.numba.seen import BlockTables
@@ -64,6 +67,19 @@ def test_keys_stay_an_array_if_they_are_many_or_no_query_is_global() -> None:
     many = np.arange(N)[None] % 20 == 5
     assert not bound(WINDOW | many | many.T).has_edges
     assert type(bound(WINDOW | IS_GLOBAL).right) is Dense
+
+
+@pytest.mark.parametrize("other", [Blocks(np.tri(30, dtype=bool), 75), Causal() | np.roll(IS_GLOBAL, 1)])
+def test_keys_stay_an_array_beside_other_blocks(other: Mask) -> None:
+    assert not bound((WINDOW | IS_GLOBAL | IS_GLOBAL.T) & other).has_edges
+
+
+def test_a_job_resumes_only_with_the_same_global_queries(tmp_path: Path) -> None:
+    x, local = np.random.default_rng(0).standard_normal((1, N, 4)), WINDOW | IS_GLOBAL
+    run = partial(cqs.attention, x, x, x, workers=3, job=tmp_path / "job")
+    np.testing.assert_array_equal(run(mask=local | IS_GLOBAL.T), run(mask=local | IS_GLOBAL.T))
+    with pytest.raises(CQSError, match="must be of this call"):
+        run(mask=local | np.roll(IS_GLOBAL.T, 1))
 
 
 def test_the_rules_of_a_long_sequence_take_no_memory_for_each_token() -> None:

@@ -149,8 +149,7 @@ class BackwardCandidate(GradientCandidate):
         if not self._is_compiled:
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
-        tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated
-        tables += UNIT_BYTES * (call.n_small_blocks + call.n_unlike_blocks)
+        tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated + UNIT_BYTES * call.n_added_blocks
         return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
 
     @property

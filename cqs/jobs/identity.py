@@ -16,6 +16,7 @@ import cqs.masks
 from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
 from cqs.masks import Mask
+from cqs.masks.chosen_queries import ChosenQueries
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, Scores
 from cqs.sources import Input, NpyInput, ZarrInput, byte_parts, steps
@@ -149,7 +150,8 @@ def _value(name: str, value: Any, reads: bool) -> Any:
         shapes = {"shape": list(value.shape), "numbers": list(once.shape), "dtype": str(value.dtype)}
         return shapes | {_HASH: _array_hash(once) if reads else None}
     kind = type(value)
-    if kind in (ALiBi, Relative) or (isinstance(value, Mask) and getattr(cqs.masks, kind.__name__, None) is kind):
+    is_public_mask = isinstance(value, Mask) and getattr(cqs.masks, kind.__name__, None) is kind
+    if is_public_mask or kind in (ALiBi, Relative, ChosenQueries):
         arguments = {
             field.name: _value(name, getattr(value, field.name), reads) for field in fields(value) if field.init
         }

@@ -23,7 +23,7 @@ from cqs.masks.summed_layouts import counts_in_layouts
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
-__all__ = ["Blocks"]
+__all__ = ["Blocks", "blocks_of_keys"]
 
 _LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
 _KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
@@ -85,17 +85,6 @@ class Blocks(Deferrable):
         most_padded = most if self.size == (1, 1) else _MOST_PADDING * most  # `Dense` is faster than evaluating
         object.__setattr__(self, "_is_ragged", per_row > most or n_edges > most_padded)
         object.__setattr__(self, "_turns", _turns_of(layout, 0 if self._is_ragged else n_edges))
-
-    @classmethod
-    def of_few_keys(cls, seen: Booleans) -> Self:
-        """Return the mask of an array `(..., 1, S)`. It is not copied, and memory is proportional to the keys seen."""
-        keys = [np.flatnonzero(seen[index]) for index in np.ndindex(*seen.shape[:-1])]
-        of_rows = [np.setdiff1d(np.setxor1d(x, x + 1), (0, seen.shape[-1])) for x in keys]
-        n_edges = max(map(len, of_rows))
-        turns = np.array([np.pad(x, (0, n_edges - len(x))) for x in of_rows], np.int32)
-        mask = cls(seen[..., :1], (_LARGEST, 1))._with(seen, turns.reshape(*seen.shape[:-1], n_edges))
-        object.__setattr__(mask, "_head_step", repeats_along(seen, -3))
-        return mask
 
     @property
     def arrays(self) -> tuple[Booleans, ...]:
@@ -261,6 +250,17 @@ class Blocks(Deferrable):
 
     def __repr__(self) -> str:
         return f"Blocks(<bool array of shape {self.layout.shape}>, size={self.size})"
+
+
+def blocks_of_keys(seen: Booleans) -> Blocks:
+    """Return the mask of an array `(..., 1, S)`. It is not copied, and memory is proportional to the keys seen."""
+    keys = [np.flatnonzero(seen[index]) for index in np.ndindex(*seen.shape[:-1])]
+    of_rows = [np.setdiff1d(np.setxor1d(x, x + 1), (0, seen.shape[-1])) for x in keys]
+    n_edges = max(map(len, of_rows))
+    turns = np.array([np.pad(x, (0, n_edges - len(x))) for x in of_rows], np.int32)
+    mask = Blocks(seen[..., :1], (_LARGEST, 1))._with(seen, turns.reshape(*seen.shape[:-1], n_edges))
+    object.__setattr__(mask, "_head_step", repeats_along(seen, -3))
+    return mask
 
 
 def _pair(size: Any) -> tuple[int, int]:

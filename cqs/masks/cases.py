@@ -7,7 +7,6 @@ two are asked separately, and no query is asked about all edges.
 
 import math
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 
@@ -82,10 +81,8 @@ def counts_by_cases(mask: Mask, cases: Cases | None, rows: range, cols: range, c
     for head in np.ndindex(*mask.lead):
         (starts,), (stops,), (is_inside,) = cases.blocks.at(head).segments_of(np.array([rows.start]), cols)
         for case, applies in zip(cases.shown, (is_inside, ~is_inside), strict=False):
-            # numbers each key by how many before it belong to the case
-            numbered = partial(np.interp, xp=[cols.start, *stops], fp=[0, *np.cumsum((stops - starts) * applies)])
-            for ends in case.at(head)._runs(rows, cols):
-                first, last, limits = (numbered(x).astype(np.int64) for x in (*ends, cuts))
+            for ends in case.at(head).runs_seen(rows, cols):  # as if only the keys of this case were there
+                first, last, limits = (_n_before(x, starts, (stops - starts) * applies) for x in (*ends, cuts))
                 counts += summed_up_to(last, limits) - summed_up_to(first, limits)
     return counts
 
@@ -114,16 +111,17 @@ def _count_inside(blocks: Mask, inside: Mask, queries: Integers, cols: range) ->
     starts, stops, is_seen = blocks.segments_of(np.arange(steps[0], steps[-1] + 1) * blocks.query_step, cols)
     places = (starts + len(cols) * np.arange(len(starts))[:, None]).ravel()
     n_seen = ((stops - starts) * is_seen).ravel()
-    n_before = np.cumsum(n_seen) - n_seen
     *ends, is_run = inside.segments_of(queries, cols)
     shift = len(cols) * (steps - steps[0])[:, None]
+    first, last = (_n_before((keys + shift)[is_run], places, n_seen).sum() for keys in ends)
+    return int(last - first)
 
-    def seen_before(keys: Integers) -> int:
-        at = (keys + shift)[is_run]
-        segment = np.searchsorted(places, at, side="right") - 1
-        return int((n_before[segment] + np.minimum(at - places[segment], n_seen[segment])).sum())
 
-    return seen_before(ends[1]) - seen_before(ends[0])
+def _n_before(keys: Integers, starts: Integers, n_seen: Integers) -> Integers:
+    """Return how many keys are seen before each of some, given increasing segments and the keys seen of each."""
+    segment = np.searchsorted(starts, keys, side="right") - 1
+    n_before: Integers = (np.cumsum(n_seen) - n_seen)[segment] + np.minimum(keys - starts[segment], n_seen[segment])
+    return n_before
 
 
 def _both(one: Mask, other: Mask) -> Mask:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast
+from cqs.caching import lazy_property
 from cqs.errors import ShapeError
 from cqs.masks.mask import Mask
 from cqs.masks.spans import clipped
@@ -39,6 +40,11 @@ class ChosenQueries(Mask):
     def has_spans(self) -> bool:
         """True: they are all keys, or none."""
         return True
+
+    @lazy_property
+    def n_chosen(self) -> int:
+        """Most queries that are chosen in a head."""
+        return int(self.are_chosen.sum(axis=-1).max(initial=0))
 
     @property
     def _of_one_head(self) -> Booleans:

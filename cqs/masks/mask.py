@@ -166,7 +166,7 @@ class Mask(Combinable, ABC):
         if not self.is_shared and not self._has_short_spans(rows):
             return sum(mask.count(rows, cols) for mask in self._heads())
         if self.has_edges:
-            return sum(int((stops - starts).sum()) for starts, stops in self._runs(rows, cols))
+            return sum(int((stops - starts).sum()) for starts, stops in self.runs_seen(rows, cols))
         step = max(_FEW_ROWS, MOST_PAIRS // max(len(cols), 1))
         strips = (rows[n : n + step] for n in range(0, len(rows), step))
         blocks = (block for some in strips for keys in self.may_reach(some, cols) for block in _blocks(some, keys))
@@ -178,7 +178,7 @@ class Mask(Combinable, ABC):
         Only for masks with edges. All cuts together take little more time than one.
         """
         counts = np.zeros(len(cuts), np.int64)
-        for starts, stops in self._runs(rows, cols):
+        for starts, stops in self.runs_seen(rows, cols):
             counts += summed_up_to(stops, cuts) - summed_up_to(starts, cuts)
         return counts
 
@@ -277,7 +277,7 @@ class Mask(Combinable, ABC):
         """Whether it takes less time to ask all heads at once for the `spans` of each row than to ask each head."""
         return self.has_spans and self.has_edges and 0 < len(rows) <= _FEW_ROWS
 
-    def _runs(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers]]:
+    def runs_seen(self, rows: range, cols: range) -> Iterator[tuple[Integers, Integers]]:
         """Yield starts and stops of the runs of keys that each row of each head sees. Only for masks with edges."""
         if self.is_shared and self.most_spans:
             step = max(MOST_SEGMENTS // (self.most_spans + 1), 1)
@@ -292,7 +292,7 @@ class Mask(Combinable, ABC):
                 starts, stops = self.spans_of(some, np.arange(rows.start, rows.stop), cols).reshape(2, -1)
                 yield starts, stops
         else:
-            yield from (runs for mask in self._heads() for runs in mask._runs(rows, cols))
+            yield from (runs for mask in self._heads() for runs in mask.runs_seen(rows, cols))
 
     def _evaluated(self, rows: range, cols: range, most_pairs: float) -> Coverage:
         """Classify by evaluating block by block until two pairs differ. PARTIAL if there are more than `most_pairs`.

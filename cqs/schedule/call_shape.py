@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from cqs.masks import Dense, Mask
 from cqs.masks.algebra import operands_of, outline_of
-from cqs.masks.chosen_queries import MANY_KEYS
-from cqs.masks.global_queries import ROWS_APART, global_parts
+from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
+from cqs.masks.global_queries import most_global
 from cqs.masks.packed_caches import LEAST_CACHE, packed_part
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.settings import Grain, largest_block
@@ -43,11 +43,17 @@ def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
 
 def may_scatter(mask: Mask) -> bool:
     """Whether arrays give each query several spans, as in a graph. The compiled kernel may then take single rows."""
-    return bool(mask.arrays and (rules := outline_of(mask)).arrays and rules.most_spans > 1)
+    return bool(mask.arrays and _has_places(rules := outline_of(mask)) and rules.most_spans > 1)
+
+
+def _has_places(mask: Mask) -> bool:
+    """Whether arrays of a mask may say where a query's keys are."""
+    parts = operands_of(mask)
+    return any(map(_has_places, parts)) if parts else bool(mask.arrays) and type(mask) is not ChosenQueries
 
 
 def _n_unlike_blocks(mask: Mask, n_rows: int, n_keys: int) -> int:
-    of_global = 2 * -(-n_rows // ROWS_APART) if n_keys >= MANY_KEYS and global_parts(mask) else 0
+    of_global = 2 * most_global(mask, n_rows) if n_keys >= MANY_KEYS else 0
     return of_global + (0 if packed_part(mask) is None else min(n_rows, n_keys // LEAST_CACHE))
 
 
@@ -148,6 +154,11 @@ class CallShape:
         """Most blocks of rows that the mask adds in the compiled kernel."""
         step = 1 if self.may_split_rows else self.query_step
         return -(-self.n_queries // step) if step else 0
+
+    @property
+    def n_added_blocks(self) -> int:
+        """The same together with `n_unlike_blocks`."""
+        return min(self.n_small_blocks + self.n_unlike_blocks, self.n_queries)
 
     @property
     def is_shared(self) -> bool:

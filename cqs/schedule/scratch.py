@@ -186,7 +186,7 @@ def _tables(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     if call.is_masked or call.is_bundled:
         rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
         tables += _TABLE_COPIES * numba_table_bytes(call, block_bytes) + mask_bytes(call, rows)
-        tables += UNIT_BYTES * (call.n_small_blocks + call.n_unlike_blocks)
+        tables += UNIT_BYTES * call.n_added_blocks
     return tables
 
 

@@ -88,7 +88,7 @@ def rounding_errors(
         Errors in the dtype of `lse`. They take 2 S D operations for each head of a query that has a coarse row.
     """
     xp, coarse = namespace_of(lse=lse), rows_of(lse)
-    seeing = ChosenQueries(on_host(xp.any(coarse, axis=-2, keepdims=True)))
+    seeing = ChosenQueries(on_host(xp.any(coarse, axis=-2, keepdims=True)).astype(bool))
     mask = seeing if problem.mask.hides_nothing else problem.mask & seeing
 
     def computed(score_mod: Callable[..., Array] | None, sink_logits: Array | None) -> LogSum:
