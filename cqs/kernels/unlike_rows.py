@@ -12,7 +12,7 @@ from cqs.schedule.block_sizes import FEW_LANES
 
 __all__ = ["may_have_unlike_rows", "unlike_rows_apart"]
 
-_BLOCK_PAIRS, _EDGE_PAIRS = 60_000, 2000  # that array code computes in the time of another block, and of its edges
+_BLOCK_PAIRS, _EDGE_PAIRS = 30_000, 2000  # that array code computes in the time of another block, and of its edges
 _MOST_ROWS = 256  # of a block of array code
 
 
@@ -39,13 +39,13 @@ def _around_global(region: Region, queries: range, is_compiled: bool) -> Iterato
     if n_keys < MANY_KEYS or not mask.has_edges:
         return
     runs = global_queries([part for part in global_parts(mask) if part.is_shared], queries, region.key_hull)
-    of_run = ROWS_APART + (0 if is_compiled else (_BLOCK_PAIRS + _EDGE_PAIRS * mask.n_edges) // n_keys)  # cost in rows
+    of_run = ROWS_APART + (0 if is_compiled else (2 * _BLOCK_PAIRS + _EDGE_PAIRS * mask.n_edges) // n_keys)  # in rows
     if sum(len(run) + of_run for run in runs) < len(queries):
         yield from (end for run in runs for end in (run.start, run.stop))
 
 
 def _between_caches(region: Region, queries: range, is_compiled: bool) -> Iterator[int]:
-    least_keys = LEAST_CACHE if is_compiled else _BLOCK_PAIRS // _MOST_ROWS
-    part, most = packed_part(region.mask), region.n_columns // (least_keys * len(region.queries))
+    least_keys = LEAST_CACHE if is_compiled else _BLOCK_PAIRS // min(len(queries), _MOST_ROWS)
+    part, most = packed_part(region.mask), 2 * (region.n_columns // (least_keys * len(region.queries)))
     if part is not None and part.is_shared and most and len(queries) > 1:
         yield from borders_of_caches(part, queries, region.key_hull, least_keys, most)

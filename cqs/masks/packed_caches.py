@@ -11,19 +11,20 @@ from cqs.masks.algebra import And
 from cqs.masks.documents import Documents
 from cqs.masks.mask import MOST_SEGMENTS, Mask
 from cqs.masks.ranges import Ranges
+from cqs.types import Integers
 
 __all__ = ["LEAST_CACHE", "borders_of_caches", "packed_part"]
 
 LEAST_CACHE = 64  # keys that a block computes in more time than another block takes
+_MOST_READS = 2  # of a key, on average
 _KEYS_A_QUERY = 8  # from which a text counts as a cache
 
 
 def packed_part(mask: Mask) -> Mask | None:
     """Return the part of an intersection that may describe packed caches, if there is one."""
-    for part in mask.parts() if isinstance(mask, And) else [mask]:
-        if type(part) is Ranges or (type(part) is Documents and part.key_lengths not in (None, part.lengths)):
-            return part
-    return None
+    parts = list(mask.parts()) if isinstance(mask, And) else [mask]
+    caches: list[Mask] = [x for x in parts if type(x) is Documents and x.key_lengths not in (None, x.lengths)]
+    return next(iter(caches or [x for x in parts if type(x) is Ranges]), None)
 
 
 def borders_of_caches(part: Mask, rows: range, cols: range, least_keys: int, most: int) -> list[int]:
@@ -36,12 +37,21 @@ def borders_of_caches(part: Mask, rows: range, cols: range, least_keys: int, mos
     for first, stop in pairwise([*rows[::MOST_SEGMENTS], rows.stop]):
         starts, stops = part.all_spans(np.arange(first, stop), cols)[:, 0]
         seeing = np.flatnonzero(starts < stops)
-        starts, stops = starts[seeing], stops[seeing]
-        n_apart = np.maximum(abs(np.diff(starts)), abs(np.diff(stops)))
-        firsts = 1 + np.flatnonzero((starts[1:] >= stops[:-1]) | (stops[1:] <= starts[:-1]))  # of texts
-        heights = np.diff(np.concatenate([[0], firsts, [len(seeing)]]))
-        is_border = n_apart[firsts - 1] >= np.maximum(_KEYS_A_QUERY * np.minimum(heights[1:], heights[:-1]), least_keys)
-        if len(borders) + np.count_nonzero(is_border) > most:
+        found = seeing[_borders(starts[seeing], stops[seeing], least_keys)]
+        if len(borders) + len(found) > most:
             return []
-        borders += (first + seeing[firsts[is_border]]).tolist()
+        borders += (first + found).tolist()
     return borders
+
+
+def _borders(starts: Integers, stops: Integers, least_keys: int) -> Integers:
+    """Return the places among spans that are worth a cut; none if rows that share keys would read them again."""
+    firsts = 1 + np.flatnonzero((starts[1:] >= stops[:-1]) | (stops[1:] <= starts[:-1]))  # of texts
+    heights = np.diff(np.concatenate([[0], firsts, [len(starts)]]))
+    n_apart = np.maximum(*(abs(x[firsts] - x[firsts - 1]) for x in (starts, stops)))
+    cuts: Integers = firsts[n_apart >= np.maximum(_KEYS_A_QUERY * np.minimum(heights[1:], heights[:-1]), least_keys)]
+    if not len(cuts):
+        return cuts
+    blocks = np.concatenate([[0], cuts])
+    n_read = (np.maximum.reduceat(stops, blocks) - np.minimum.reduceat(starts, blocks)).sum()
+    return cuts if n_read <= _MOST_READS * (stops.max() - starts.min()) else cuts[:0]

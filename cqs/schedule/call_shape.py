@@ -54,7 +54,7 @@ def _has_places(mask: Mask) -> bool:
 
 def _n_unlike_blocks(mask: Mask, n_rows: int, n_keys: int) -> int:
     of_global = 2 * most_global(mask, n_rows) if n_keys >= MANY_KEYS else 0
-    return of_global + (0 if packed_part(mask) is None else min(n_rows, n_keys // LEAST_CACHE))
+    return of_global + (0 if packed_part(mask) is None else min(n_rows, 2 * n_keys // LEAST_CACHE))
 
 
 def _has_array_of_pairs(mask: Mask) -> bool:

@@ -27,6 +27,7 @@ from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
 from cqs.schedule.block_sizes import FEW_LANES, LONGEST_VECTOR, SPAN_BYTES
+from cqs.schedule.call_shape import may_scatter
 from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Booleans
@@ -146,9 +147,9 @@ class Variation:
 
         Rows that another pass may leave together count as all: single or unlike ones, and the rest after tall blocks.
         """
-        n_rows = self.region.n_rows
-        may_differ = self.has_single_rows or min(self.region.mask.query_step, n_rows) > FEW_LANES
-        may_differ |= self.n_alike * n_rows > FEW_LANES and may_have_unlike_rows(self.region.mask)
+        mask, n_rows = self.region.mask, self.region.n_rows
+        may_differ = self.has_single_rows or min(mask.query_step, n_rows) > FEW_LANES
+        may_differ |= self.n_alike * n_rows > FEW_LANES and (may_have_unlike_rows(mask) or may_scatter(mask))
         return self.n_alike * (n_rows if may_differ else 1)
 
     @property
