@@ -48,4 +48,4 @@ def _between_caches(region: Region, queries: range, is_compiled: bool) -> Iterat
     least_keys = LEAST_CACHE if is_compiled else _BLOCK_PAIRS // min(len(queries), _MOST_ROWS)
     part, most = packed_part(region.mask), 2 * (region.n_columns // (least_keys * len(region.queries)))
     if part is not None and part.is_shared and most and len(queries) > 1:
-        yield from borders_of_caches(part, queries, region.key_hull, least_keys, most)
+        yield from borders_of_caches(part, queries, region.key_hull, least_keys, most, with_gaps=is_compiled)

@@ -27,29 +27,34 @@ def packed_part(mask: Mask) -> Mask | None:
     return next(iter(caches or [x for x in parts if type(x) is Ranges]), None)
 
 
-def borders_of_caches(part: Mask, rows: range, cols: range, least_keys: int, most: int) -> list[int]:
+def borders_of_caches(part: Mask, rows: range, cols: range, least_keys: int, most: int, with_gaps: bool) -> list[int]:
     """Return the queries that begin or end a cache of at least `least_keys` keys; none if there are more than `most`.
 
-    >>> borders_of_caches(Documents([1, 2, 90, 90], [500, 500, 90, 90]), range(183), range(1180), 64, most=9)
+    `with_gaps` says whether the keys between two caches count: compiled loops compute them, and array code does not.
+
+    >>> borders_of_caches(Documents([1, 2, 90, 90], [500, 500, 90, 90]), range(183), range(1180), 64, most=9, with_gaps=True)
     [1, 3]
     """
     borders: list[int] = []
     for first, stop in pairwise([*rows[::MOST_SEGMENTS], rows.stop]):
         starts, stops = part.all_spans(np.arange(first, stop), cols)[:, 0]
         seeing = np.flatnonzero(starts < stops)
-        found = seeing[_borders(starts[seeing], stops[seeing], least_keys)]
+        found = seeing[_borders(starts[seeing], stops[seeing], least_keys, with_gaps)]
         if len(borders) + len(found) > most:
             return []
         borders += (first + found).tolist()
     return borders
 
 
-def _borders(starts: Integers, stops: Integers, least_keys: int) -> Integers:
+def _borders(starts: Integers, stops: Integers, least_keys: int, with_gaps: bool) -> Integers:
     """Return the places among spans that are worth a cut; none if rows that share keys would read them again."""
     firsts = 1 + np.flatnonzero((starts[1:] >= stops[:-1]) | (stops[1:] <= starts[:-1]))  # of texts
     heights = np.diff(np.concatenate([[0], firsts, [len(starts)]]))
-    n_apart = np.maximum(*(abs(x[firsts] - x[firsts - 1]) for x in (starts, stops)))
-    cuts: Integers = firsts[n_apart >= np.maximum(_KEYS_A_QUERY * np.minimum(heights[1:], heights[:-1]), least_keys)]
+    if with_gaps:
+        n_keys = np.maximum(*(abs(x[firsts] - x[firsts - 1]) for x in (starts, stops)))
+    else:
+        n_keys = np.maximum(*(stops[i] - starts[i] for i in (firsts, firsts - 1)))
+    cuts: Integers = firsts[n_keys >= np.maximum(_KEYS_A_QUERY * np.minimum(heights[1:], heights[:-1]), least_keys)]
     if not len(cuts):
         return cuts
     blocks = np.concatenate([[0], cuts])
