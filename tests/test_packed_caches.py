@@ -24,7 +24,7 @@ MASKS = {
     "array": Documents(QUERIES, KEYS) & (np.arange(S)[None] % 5 > 0),
 }
 GLOBAL = SlidingWindow(9) | (np.arange(T) == 40)[:, None]
-GRAPH = reduce(or_, [Ranges(key, key + 1) for key in np.random.default_rng(0).integers(S, size=(3, T))])
+GRAPH = reduce(or_, [Ranges(key, key + 1) for key in np.random.default_rng(0).integers(S, size=(4, T))])
 
 
 def inputs(n_heads: int) -> list[np.ndarray]:

@@ -13,7 +13,7 @@ from cqs.schedule.block_sizes import FEW_LANES
 __all__ = ["may_have_unlike_rows", "unlike_rows_apart"]
 
 _BLOCK_PAIRS, _EDGE_PAIRS = 30_000, 2000  # that array code computes in the time of another block, and of its edges
-_MOST_ROWS = 256  # of a block of array code
+_MOST_ROWS = 128  # that count in a block of array code; caches of 128 keys take longer apart
 
 
 def may_have_unlike_rows(mask: Mask) -> bool:

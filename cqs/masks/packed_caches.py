@@ -32,7 +32,8 @@ def borders_of_caches(part: Mask, rows: range, cols: range, least_keys: int, mos
 
     `with_gaps` says whether the keys between two caches count: compiled loops compute them, and array code does not.
 
-    >>> borders_of_caches(Documents([1, 2, 90, 90], [500, 500, 90, 90]), range(183), range(1180), 64, most=9, with_gaps=True)
+    >>> texts = Documents([1, 2, 90, 90], [500, 500, 90, 90])
+    >>> borders_of_caches(texts, range(183), range(1180), 64, most=9, with_gaps=True)
     [1, 3]
     """
     borders: list[int] = []
