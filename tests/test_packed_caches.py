@@ -10,6 +10,7 @@ import pytest
 import cqs
 from cqs.kernels import Region
 from cqs.kernels.blocks import row_blocks, sparse_rows
+from cqs.kernels.numba.amx import without_amx
 from cqs.masks import Documents, Mask, Ranges, SlidingWindow
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -69,6 +70,7 @@ def test_both_passes_are_exact(name: str, options: dict[str, Any]) -> None:
 def test_huge_scores_have_the_same_weights_in_a_pass_that_cuts_rows_differently(mask: Mask) -> None:
     pytest.importorskip("numba")
     _, *qkv = inputs(2)
-    out, lse = cqs.attention(*qkv, mask=mask, scale=1e6, return_lse=True, workers=4)
-    dv = cqs.attention_backward(np.ones_like(out), *qkv, out, lse, mask=mask, scale=1e6, workers=1).dv
+    with without_amx():  # which rounds scores unlike any backward pass
+        out, lse = cqs.attention(*qkv, mask=mask, scale=1e6, return_lse=True, workers=4)
+        dv = cqs.attention_backward(np.ones_like(out), *qkv, out, lse, mask=mask, scale=1e6, workers=1).dv
     np.testing.assert_allclose(dv[..., 0].sum(), np.isfinite(lse).sum(), rtol=1e-5)  # the sum of all weights
