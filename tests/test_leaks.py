@@ -54,10 +54,10 @@ def test_errors_in_other_threads_do_not_keep_the_inputs(workers: int, has_execut
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is")  # by PyTorch, when it loads forward mode
-@pytest.mark.filterwarnings("ignore:`torch.cpu.amp.autocast")  # by the checkpoints of PyTorch 2.4
 @pytest.mark.parametrize("with_tangents", [False, True])
 def test_a_checkpoint_that_ends_with_attention_keeps_nothing(with_tangents: bool) -> None:
-    torch, checkpoint = pytest.importorskip("torch"), pytest.importorskip("torch.utils.checkpoint").checkpoint
+    torch = pytest.importorskip("torch", "2.10")  # 2.7 keeps the results that any custom function saves
+    checkpoint = pytest.importorskip("torch.utils.checkpoint").checkpoint
     forward_ad = torch.autograd.forward_ad
 
     def layer(x: Any) -> Any:
