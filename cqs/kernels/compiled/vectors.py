@@ -32,6 +32,7 @@ __all__ = [
     "add_transposed",
     "all_less",
     "any_less",
+    "fused_multiply_add",
     "interleaved",
     "larger",
     "largest_of",
@@ -224,6 +225,17 @@ def _transposed(builder, rows):
 def rounded_product(typing, a, b):
     """Return the rounded product in each lane. Unlike `a * b`, it is never fused with an addition."""
     return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), lambda _, builder, __, args: builder.fmul(*args)
+
+
+@intrinsic
+def fused_multiply_add(typing, a, b, c):
+    """Return `a * b + c`, rounded once if the processor can. For ARM, LLVM may leave the operators unfused."""
+
+    def generate(context, builder, signature, args):
+        kind, name = ir.FunctionType(VECTOR, [VECTOR] * 3), f"llvm.fmuladd.v{LANES}f{8 * ITEM}"
+        return builder.call(cgutils.get_or_insert_function(builder.module, kind, name), args)
+
+    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE, VECTOR_TYPE), generate
 
 
 def load_vector(builder, address, kind):
