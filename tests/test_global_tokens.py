@@ -106,7 +106,7 @@ def test_both_passes_are_exact(name: str, options: dict[str, Any]) -> None:
 @pytest.mark.parametrize("mask", [RULES, WINDOW | IS_GLOBAL | IS_GLOBAL.T], ids=["rules", "arrays"])
 def test_global_queries_have_blocks_of_their_own(mask: Mask) -> None:
     region = Region((range(600, 900), range(1400, 1700)), (range(N),), bound(mask))
-    for blocks in row_blocks(region, 512, 512, lanes=16), sparse_rows(region, range(600)):
+    for blocks in row_blocks(region, 512, 512, is_compiled=True), sparse_rows(region, range(600)):
         assert [row for rows in blocks for row in rows] == list(range(600))
         assert {range(100, 111), range(400, 401)} <= set(blocks)
 

@@ -36,7 +36,7 @@ def inputs(n_heads: int) -> list[np.ndarray]:
 @pytest.mark.parametrize("name", MASKS)
 def test_each_text_has_a_block_of_its_own(name: str) -> None:
     region = Region.whole(T, S, MASKS[name].bind((), 1, T, S))
-    assert list(map(len, row_blocks(region, 512, 512, lanes=16))) == [1, 1, 4, 72, 1]
+    assert list(map(len, row_blocks(region, 512, 512, is_compiled=True))) == [1, 1, 4, 72, 1]
     has_few_keys = name in ("window", "slots")  # array code skips the keys between them anyway
     assert list(map(len, sparse_rows(region, range(T)))) == ([T] if has_few_keys else [1, 1, 4, 72, 1])
 
@@ -52,7 +52,7 @@ def test_each_text_has_a_block_of_its_own(name: str) -> None:
     ids=["many queries", "few keys", "more cuts than a plan counts", "two caches by turns"],
 )
 def test_other_texts_share_a_block(mask: Mask) -> None:
-    assert row_blocks(Region.whole(500, S, mask), 512, 512, lanes=16) == [range(500)]
+    assert row_blocks(Region.whole(500, S, mask), 512, 512, is_compiled=True) == [range(500)]
 
 
 @pytest.mark.parametrize("options", [{}, {"workers": 4}, {"kernel": "blockwise"}], ids=str)

@@ -34,7 +34,6 @@ from cqs.masks.runs import merged
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
-    LONGEST_VECTOR,
     MOST_NUMBA_KEYS,
     PAGE_KEYS,
     PANEL,
@@ -145,7 +144,7 @@ class Call:
         """Blocks that the rows are cut into."""
         region, most = self.variation.common, self.variation.most_rows(BACKWARD_LANES)
         masked = most_rows(region, most, self.tables.most_bytes)
-        return row_blocks(region, most, masked, _SMALL_ROWS, least_rows(region), LONGEST_VECTOR)
+        return row_blocks(region, most, masked, _SMALL_ROWS, least_rows(region), is_compiled=True)
 
     @lazy_property
     def sharing(self) -> Sharing:

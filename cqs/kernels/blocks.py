@@ -12,7 +12,7 @@ from math import inf, prod
 
 from cqs.kernels.region import Region
 from cqs.kernels.unlike_rows import unlike_rows_apart
-from cqs.schedule.block_sizes import LEAST_STEP
+from cqs.schedule.block_sizes import LEAST_STEP, LONGEST_VECTOR
 from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.task import even_cuts
@@ -42,15 +42,15 @@ def split_scale(scale: float) -> tuple[float, float]:
 
 
 def row_blocks(
-    region: Region, most: int, most_masked: int, small: int = SMALL_ROWS, least: int = 1, lanes: int = 1
+    region: Region, most: int, most_masked: int, small: int = SMALL_ROWS, least: int = 1, is_compiled: bool = False
 ) -> list[range]:
     """Cut the rows of a region into blocks.
 
     A block has at most `most` rows, or `most_masked` where the mask hides something. If another task owns some of the
     rectangles, each run of queries begins a new block. Runs of at most `small` rows may still share one; see
     `worth_one_piece`. Under a block-sparse mask, blocks also end where those of the mask do, if they then have at least
-    `least` rows; see `Mask.query_step`. They are cut by `unlike_rows_apart`. All other cuts leave multiples of
-    `lanes` rows, which fill the vectors of compiled loops.
+    `least` rows; see `Mask.query_step`. They are cut by `unlike_rows_apart`. For compiled loops, all other
+    cuts leave rows that fill whole vectors.
     """
     heights = list(map(len, region.queries))
     if not region.foreign:
@@ -65,9 +65,9 @@ def row_blocks(
     blocks = []
     for run in (range(starts[first], starts[stop]) for first, stop in pairwise(cuts)):
         is_run_masked = is_masked and region.hides_from(run)
-        parts = unlike_rows_apart(region, _steps(region, starts, run, least), lanes > 1) if is_run_masked else [run]
+        parts = unlike_rows_apart(region, _steps(region, starts, run, least), is_compiled) if is_run_masked else [run]
         for part in parts:
-            blocks += _in_vectors(part, most_masked if is_run_masked else most, lanes)
+            blocks += _in_vectors(part, most_masked if is_run_masked else most, LONGEST_VECTOR if is_compiled else 1)
     return blocks
 
 

@@ -19,7 +19,7 @@ from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
-from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, LONGEST_VECTOR, MOST_ITEMS, PANEL, NumbaBlock, numba_block
+from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, MOST_ITEMS, PANEL, NumbaBlock, numba_block
 from cqs.schedule.call_shape import CallShape
 from cqs.types import Integers
 
@@ -84,7 +84,7 @@ class CallCut:
         mask, n_kv_heads = self.variation.tabled.mask, self.shape.batch * self.shape.kv_heads
         if not mask.has_edges and mask.is_shared and n_kv_heads >= _MANY_HEADS:  # a block computes all that it reaches
             masked = int(min(masked, max(mask.most_seen / _BLOCKS_OF_A_WINDOW, PANEL)))
-        return row_blocks(region, most, masked, small, least_rows(region), LONGEST_VECTOR)
+        return row_blocks(region, most, masked, small, least_rows(region), is_compiled=True)
 
     @lazy_property
     def heads(self) -> Integers:
