@@ -254,7 +254,7 @@ def attention_backward(
         def errors_in(rows_of: RowsOf) -> Array:
             with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
                 return rounding_errors(
-                    problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers,
+                    problem, q, k, lse, softcap=softcap, bias=bias, engine=runner, workers=workers, kernel=kernel,
                     score_mod=None if scores is None else scores.score_mod, memory=left, rows_of=rows_of,
                 )  # fmt: skip
 

@@ -183,7 +183,7 @@ def attention_map(
         if is_coarse(lse):
             plan, held = planning(has_rest=True)
             with budget_beside(memory, held, "for the huge log-sum-exps") as left:
-                errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, **options)
+                errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, kernel=kernel, **options)
             rest = ArrayInput(errors[..., None])
         adder, read = MapAdder(plan, bins), (inputs["q"], inputs["k"], ArrayInput(lse[..., None]))
         report = stack.enter_context(reported)  # only now, since two bars cannot be shown at once

@@ -64,6 +64,7 @@ def rounding_errors(
     workers: int | None = None,
     sink_logits: Array | None = None,
     memory: int | str | None = None,
+    kernel: str = "auto",
     rows_of: RowsOf = coarse_rows,
 ) -> Array:
     """Return the exact log-sum-exps minus the given ones where these are coarse, and 0 elsewhere.
@@ -79,6 +80,8 @@ def rounding_errors(
         that are lost in rounding, cannot be noticed.
     softcap, bias, score_mod, engine, workers, sink_logits, memory
         As for `cqs.attention`. With `memory`, `workers` is ignored.
+    kernel : str
+        Kernel that the caller has chosen for the weights. Another one would round scores differently.
     rows_of : function
         Function of `lse` that returns which rows count as coarse.
 
@@ -96,7 +99,7 @@ def rounding_errors(
             q, k, dummy_values(problem, lse), mask=mask, is_causal=False, scale=problem.scale,
             workers=workers if memory is None else None,
             softcap=softcap, bias=bias, score_mod=score_mod, sink_logits=sink_logits, backend=None, devices=None,
-            kernel="auto", engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
+            kernel=kernel, engine=engine, strategy="auto", return_lse=True, out=None, memory=memory,
         ) as call:  # fmt: skip
             tiler = Tiler(call.plan, call.target.open(), call.sink_logits)
             call.engine.run(call.plan, Worker.of(call.plan, call.source, call.scores), tiler.add)

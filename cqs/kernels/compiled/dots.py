@@ -19,7 +19,7 @@ from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
 from .products import part_of_score
-from .vectors import LANES, VECTOR, interleaved, load_vector, pointer
+from .vectors import LANES, VECTOR, generate_multiply_add, interleaved, load_vector, pointer
 
 __all__ = ["SCORE_ROW", "is_of_few", "part_of_block", "score_few"]
 
@@ -81,8 +81,6 @@ def _generate_dots(builder, kind, n_queries, keys, key_bytes, n_keys, queries, w
     key_numbers = [builder.select(builder.icmp_signed("<", n, last), n, last) for n in numbers]
     key_starts = [builder.add(keys, builder.mul(n, key_bytes)) for n in key_numbers]
     query_starts = [builder.add(queries, builder.mul(width, _INTEGER(n * ITEM))) for n in range(n_queries)]
-    of_vectors = ir.FunctionType(VECTOR, [VECTOR] * 3)
-    multiply_add = cgutils.get_or_insert_function(builder.module, of_vectors, f"llvm.fmuladd.v{LANES}f{8 * ITEM}")
     before, loop, after = builder.block, *(builder.append_basic_block(name) for name in ("width", "reduce"))
     builder.branch(loop)
 
@@ -93,7 +91,7 @@ def _generate_dots(builder, kind, n_queries, keys, key_bytes, n_keys, queries, w
         return [load_vector(builder, builder.add(x, builder.mul(d, _INTEGER(item_bytes))), kind) for x in starts]
 
     pairs = product(vectors(query_starts, ITEM, OWN_KIND), vectors(key_starts, item_bytes, kind))
-    grown = [builder.call(multiply_add, [*pair, x]) for pair, x in zip(pairs, sums, strict=True)]
+    grown = [generate_multiply_add(builder, *pair, x) for pair, x in zip(pairs, sums, strict=True)]
     generate_prefetch(builder, builder.add(ahead, builder.mul(d, pace)), len(numbers) * LANES * item_bytes)
     next_d = builder.add(d, _INTEGER(LANES))
     for phi, later in [(d, next_d), *zip(sums, grown, strict=True)]:

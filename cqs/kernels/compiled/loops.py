@@ -8,7 +8,7 @@ GIL.
 from typing import NamedTuple
 
 import numpy as np
-from numba import boolean, float64, int32, int64, uint32, void
+from numba import boolean, int32, int64, uint32, void
 from numba.extending import register_jitable
 
 from cqs.kernels.numba.scores import Change
@@ -220,7 +220,7 @@ def _attend_item(
 
 @compiled(
     void(
-        int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, float64, int64[:, ::1], int64[:, ::1],
+        int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, REAL, int64[:, ::1], int64[:, ::1],
         int64[:, ::1], int32[::1], uint32[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
         int64[::1], REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1],
         int64, boolean[::1], int64, int64,
@@ -243,8 +243,8 @@ def attend(
         Locations of the keys and values.
     query_factor, factor : REAL
         Factors of the queries, and then of the scores, such that weights are powers of 2. `factor` is positive.
-    scale : float
-        Factor of the scores such that weights are powers of e. It is used for `lse`.
+    scale : REAL
+        Factor of the scores such that weights are powers of e. It is used for `lse`, and by later passes.
     items : int64, `(i, 5)`
         Batch entry, key head, first query head, number of query heads, block.
     blocks : int64, `(m, 4)`

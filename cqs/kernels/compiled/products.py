@@ -19,7 +19,17 @@ from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
 from .reading import ROW
-from .vectors import FLOAT, HAS_32_REGISTERS, LANES, VECTOR, VECTOR_BYTES, load_vector, pointer, spread_value
+from .vectors import (
+    FLOAT,
+    HAS_32_REGISTERS,
+    LANES,
+    VECTOR,
+    VECTOR_BYTES,
+    generate_multiply_add,
+    load_vector,
+    pointer,
+    spread_value,
+)
 
 __all__ = ["multiply", "multiply_ahead", "part_of_score", "score_tile"]
 
@@ -71,8 +81,6 @@ _block_of_bfloat16 = _in_registers(BFLOAT16, _FEW_ROWS, prefetches=True)
 def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, depth, prefetches, ahead, pace):
     """Generate the loop over `depth`. Return the sums, which are in registers, by row and vector."""
     places = list(product(range(rows), range(vectors)))
-    of_vectors = ir.FunctionType(VECTOR, [VECTOR] * 3)
-    multiply_add = cgutils.get_or_insert_function(builder.module, of_vectors, f"llvm.fmuladd.v{LANES}f{8 * ITEM}")
     before, loop, after = builder.block, *(builder.append_basic_block(name) for name in ("depth", "write"))
     rows_of_a = [_opaque(builder, builder.add(a, builder.mul(a_row, _INTEGER(n)))) for n in range(rows)]
     builder.branch(loop)
@@ -84,7 +92,7 @@ def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, 
     beside = [load_vector(builder, builder.add(from_b, _INTEGER(n * n_bytes)), kind) for n in range(vectors)]
     from_a = [pointer(builder, builder.add(row, in_row), FLOAT) for row in rows_of_a]
     below = [spread_value(builder, builder.load(number, align=1)) for number in from_a]
-    grown = {(i, j): builder.call(multiply_add, [below[i], beside[j], sums[i, j]]) for i, j in places}
+    grown = {(i, j): generate_multiply_add(builder, below[i], beside[j], sums[i, j]) for i, j in places}
     if prefetches:
         generate_prefetch(builder, builder.add(ahead, builder.mul(step, pace)), vectors * n_bytes)
     next_step, next_in_row = builder.add(step, _INTEGER(1)), _opaque(builder, builder.add(in_row, a_depth))

@@ -4,10 +4,11 @@ import numpy as np
 from numba import int64, void
 
 from .decorators import compiled
+from .exact_products import product_minus
 from .functions import lifted_exp
 from .number import REAL, ROUNDED, as_real
 from .reading import ROW
-from .vectors import VECTOR_BYTES, any_less, fused_multiply_add, load, spread, store, where_less
+from .vectors import VECTOR_BYTES, any_less, load, spread, store, where_less
 
 __all__ = ["weigh_by_lse"]
 
@@ -37,5 +38,5 @@ def weigh_by_lse(tile, n_keys, n_vectors, factor, lse):
                 store(load(place) * first, place)
         for i in range(n_keys):
             place = tile + i * ROW + offset
-            power = fused_multiply_add(load(place), times, zero - level)
+            power = product_minus(load(place), times, level)
             store(lifted_exp(where_less(most, power, nan, power)), place)

@@ -7,11 +7,12 @@ from numba.types import UniTuple
 
 from .decorators import compiled, linked
 from .dots import is_of_few
+from .exact_products import product_minus
 from .functions import LIFT
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE
 from .reading import ROW, read, transpose_all, write
-from .vectors import LANES, all_less, any_less, load, spread, store
+from .vectors import LANES, all_less, any_less, largest_of, load, spread, store
 
 __all__ = ["TINY", "are_finite", "are_valid", "write_rows"]
 
@@ -50,24 +51,26 @@ def _rows_of_sums(panel, sums, rows):
     return rows
 
 
-@compiled(UniTuple(REAL, 2)(REAL, float64, float64))
+@compiled(UniTuple(REAL, 2)(REAL, REAL, float64))
 def _log_sum(top, scale, total):
     """Return a log-sum-exp and its rounding error, given the largest product, its factor, and the sum of weights.
 
-    Scores that are so large that numbers are 2 apart, 2^24 in float32, are first rounded, as in the plain formula.
-    Otherwise, their rounding error would leave no digits for the logarithm of the sum. So equal scores have equal
-    weights in every partial result.
+    The largest score must be the very one of `weigh_by_lse`, or the weights there would not sum to 1. So it is exact,
+    unless it is so large that numbers are 2 apart, 2^24 in float32. Then it is rounded, as in the plain formula, since
+    its rounding error would leave no digits for the logarithm of the sum.
     """
-    score = top * scale if abs(top * scale) < ROUNDED else np.float64(top * as_real(scale))
+    score, beyond = np.float64(top * scale), 0.0
+    if abs(score) < ROUNDED:
+        beyond = largest_of(product_minus(spread(top), spread(scale), spread(top * scale)))
     logarithm, lost = (np.log2(total) - LIFT) * _LN2, 0.0
     if IS_DOUBLE:  # it has a rounding error, too, which is found by exponentiating it again
         total = total * _LOWER
         logarithm = np.log(total)
         root = np.exp(logarithm / -2)
         lost = total * root * root - 1
-    lse = as_real(score + logarithm)
+    lse = as_real(score + (logarithm + beyond))
     added = lse - score
-    rest = as_real((score - (lse - added)) + (logarithm - added) + lost)
+    rest = as_real((score - (lse - added)) + (logarithm - added) + beyond + lost)
     return lse, rest if np.isfinite(lse) else _ZERO
 
 
@@ -81,7 +84,7 @@ def _is_query_nan(panel, j):
     return is_nan
 
 
-@linked(int64(PANEL_TYPE, boolean, int64, int64, int64, float64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
+@linked(int64(PANEL_TYPE, boolean, int64, int64, int64, REAL, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
 def write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
     """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key."""
     flags, width, sums = 0, out.shape[2], panel.kept if is_kept else panel.sums

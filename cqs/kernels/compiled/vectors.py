@@ -23,6 +23,7 @@ __all__ = [
     "HAS_32_REGISTERS",
     "HAS_AMX_TILES",
     "HAS_FLOAT16",
+    "HAS_FMA",
     "HAS_SCALING",
     "INTEGERS",
     "LANES",
@@ -32,7 +33,7 @@ __all__ = [
     "add_transposed",
     "all_less",
     "any_less",
-    "fused_multiply_add",
+    "generate_multiply_add",
     "interleaved",
     "larger",
     "largest_of",
@@ -55,6 +56,7 @@ _FEATURES = _NAMED.split(",")
 _IS_ARM = _SYSTEM.startswith(("aarch64", "arm64"))  # all have the features needed here, listed or not
 _HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
 HAS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
+HAS_FMA = _IS_ARM or "+fma" in _FEATURES
 HAS_SCALING = _HAS_512_BITS and "+avx512dq" in _FEATURES  # instructions for fractions, and for powers of 2
 HAS_32_REGISTERS = _IS_ARM or _HAS_512_BITS
 _HAS_AMX = {"+amx-tile", "+amx-bf16", "+avx512f", "+avx512bw"} <= set(_FEATURES) and platform.system() == "Linux"
@@ -227,15 +229,10 @@ def rounded_product(typing, a, b):
     return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE), lambda _, builder, __, args: builder.fmul(*args)
 
 
-@intrinsic
-def fused_multiply_add(typing, a, b, c):
-    """Return `a * b + c`, rounded once if the processor can. For ARM, LLVM may leave the operators unfused."""
-
-    def generate(context, builder, signature, args):
-        kind, name = ir.FunctionType(VECTOR, [VECTOR] * 3), f"llvm.fmuladd.v{LANES}f{8 * ITEM}"
-        return builder.call(cgutils.get_or_insert_function(builder.module, kind, name), args)
-
-    return VECTOR_TYPE(VECTOR_TYPE, VECTOR_TYPE, VECTOR_TYPE), generate
+def generate_multiply_add(builder, a, b, c):
+    """Generate `a * b + c`, which is rounded once if the processor `HAS_FMA`."""
+    kind, name = ir.FunctionType(VECTOR, [VECTOR] * 3), f"llvm.fmuladd.v{LANES}f{8 * ITEM}"
+    return builder.call(cgutils.get_or_insert_function(builder.module, kind, name), [a, b, c])
 
 
 def load_vector(builder, address, kind):

@@ -277,12 +277,12 @@ class _Call:
         return DTYPES[dtype_name(self.q)].accumulator
 
     @property
-    def factors(self) -> tuple[np.floating, np.floating, float]:
+    def factors(self) -> tuple[np.floating, np.floating, np.floating]:
         """Factors for the queries, for scores as exponents of 2, and for scores as exponents of e."""
         of_queries, of_scores = factors(self.scale, self.dtype)
         if self.changes.are_made:  # changed scores include the scale already, which `weight_of` tells by log2(e)
-            return of_queries, REALS[self.dtype](log2(e)), 1.0
-        return of_queries, of_scores, abs(self.scale / float(of_queries))
+            return of_queries, REALS[self.dtype](log2(e)), REALS[self.dtype](1)
+        return of_queries, of_scores, natural_factors(self.scale, self.dtype)[1]
 
     @lazy_property
     def changes(self) -> Changes:
