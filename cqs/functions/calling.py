@@ -7,6 +7,8 @@ from typing import Any
 
 from array_api_compat import is_cupy_array
 
+from cqs.functions.few_shapes import in_few_shapes
+
 __all__ = ["Calling", "as_tensor"]
 
 
@@ -15,6 +17,8 @@ class Calling(IntEnum):
 
     Attributes
     ----------
+    FEW_SHAPES
+        For pieces of a block. Only for functions that return arrays of JAX; they are checked with `ARRAYS`.
     ARRAYS
         For a block, with the arguments as they are.
     TENSORS
@@ -25,6 +29,7 @@ class Calling(IntEnum):
         Like the two before, but for each pair alone, by `torch.vmap`.
     """
 
+    FEW_SHAPES = -1
     ARRAYS = 0
     TENSORS = 1
     ONLY_TENSORS = 2
@@ -34,7 +39,7 @@ class Calling(IntEnum):
     @property
     def gives_tensors(self) -> bool:
         """Whether arrays are converted to tensors."""
-        return self is not Calling.ARRAYS
+        return self >= Calling.TENSORS
 
     @property
     def gives_ints(self) -> bool:
@@ -61,7 +66,7 @@ class Calling(IntEnum):
             arguments = [x if isinstance(x, int) and self.gives_ints else as_tensor(x) for x in arguments]
         if self.is_by_pair:
             return import_module("cqs.functions.vmapped").of_each_pair(function, arguments)
-        return function(*arguments)
+        return in_few_shapes(function, [*arguments]) if self is Calling.FEW_SHAPES else function(*arguments)
 
 
 def as_tensor(x: Any) -> Any:

@@ -4,6 +4,7 @@ import sys
 import warnings
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import partial
 from importlib import import_module
 from threading import get_ident
@@ -12,7 +13,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from array_api_compat import is_torch_array
+from array_api_compat import is_jax_array, is_torch_array
 
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
@@ -44,6 +45,8 @@ def needed_calling(
     A function that would compare arrays with tensors gets tensors. If it fails with them, and has `array != tensor`,
     an `OptionError` is raised.
     """
+    if least is Calling.ARRAYS and _is_for_jax(function, arguments, is_right):
+        return Calling.FEW_SHAPES
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
@@ -61,6 +64,15 @@ def needed_calling(
         rule, got = "use either NumPy or PyTorch", "a function with `array != tensor`, which is always True"
         raise OptionError.of(name, rule, got, "convert what it uses, by `torch.as_tensor(x)` or `x.numpy()`")
     return least
+
+
+def _is_for_jax(function: Callable[..., Any], arguments: Sequence[Any], is_right: Callable[[Any], bool]) -> bool:
+    """Whether a function answers arrays of NumPy with one of JAX."""
+    if "jax" in sys.modules and isinstance(arguments[-1], np.ndarray):
+        with suppress(Exception), _no_warnings():
+            answer = function(*map(copy, arguments))
+            return is_jax_array(answer) and is_right(answer)
+    return False
 
 
 @contextmanager
@@ -150,7 +162,7 @@ def checked_calling(
     has_vmap = may_be_of_pairs and "torch" in sys.modules
     check = partial(_check, name, function, answers, sizes, _with_gaps if needs_gaps else some_tokens)
     try:
-        check(calling, has_vmap and (calling.gives_tensors or returns_tensors))
+        check(max(calling, Calling.ARRAYS), has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
         if not has_vmap or "unhashable" in str(error):
             raise

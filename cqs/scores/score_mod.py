@@ -62,7 +62,7 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     Refuse one that does not take five arguments, whose result requires gradients, or whose answer for a pair depends on
     other pairs.
     """
-    if isinstance(score_mod, OfTensors):
+    if isinstance(score_mod, OfTensors | _OfJax):
         return score_mod
     rule = "be a function of (score, b, h, q_idx, k_idx)"
     if not callable(score_mod):
@@ -82,6 +82,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         import_module("torch")
 
     def called(calling: Calling) -> ScoreMod:
+        if calling is Calling.FEW_SHAPES:
+            return _OfJax(score_mod)
         return OfTensors(score_mod, calling) if calling.gives_tensors else score_mod
 
     def answers(calling: Calling, b: int, h: int, q_idx: Any, k_idx: Any) -> npt.NDArray[Any]:
@@ -136,7 +138,7 @@ def _uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:
 
 def _as_given(score_mod: Any) -> Any:
     """Return the caller's own function."""
-    return _as_given(score_mod.function) if isinstance(score_mod, OfTensors | Capturing) else score_mod
+    return _as_given(score_mod.function) if isinstance(score_mod, OfTensors | _OfJax | Capturing) else score_mod
 
 
 def made_up(
@@ -224,6 +226,16 @@ class Watched(OfTensors):
         if getattr(new, "requires_grad", False):
             raise OptionError.of("score_mod", *LOST)
         return new
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _OfJax:
+    """A `score_mod` that was checked, and that returns JAX arrays for those of NumPy."""
+
+    function: ScoreMod
+
+    def __call__(self, *arguments: Any) -> Array:
+        return Calling.FEW_SHAPES.answer(self.function, arguments)
 
 
 def is_by_pair(score_mod: Any) -> bool:
