@@ -23,6 +23,7 @@ from cqs.functions.probing import refusing_sharded
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
+from cqs.scores.table_parts import LEAST_TABLE, part_for
 from cqs.types import Array
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
@@ -264,11 +265,36 @@ class _Replacing(TorchFunctionMode):
     def __init__(self, replacements: dict[int, Array]) -> None:
         super().__init__()
         self._replacements = replacements
+        # large leaves, and rows such as `table[h]`: each with its table and index, and itself, so that it keeps its id
+        self._rows: dict[int, tuple[Array, tuple[Any, ...], Array]] = {
+            id(x): (x, (), x) for x in replacements.values() if x.requires_grad and x.numel() >= LEAST_TABLE
+        }
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
         replaced = tree_map_only(torch.Tensor, lambda x: self._replacements.get(id(x), x), (args, kwargs or {}))
+        if func is torch.Tensor.__getitem__ and id(replaced[0][0]) in self._rows and _may_make_leaves():
+            return self._looked_up(*replaced[0])
         return _with_wide_sums(func, list(replaced[0]), replaced[1])
+
+    def _looked_up(self, rows: Array, index: Any) -> Array:
+        """Return `rows[index]`, from a part of their table if possible."""
+        table, before, _ = self._rows[id(rows)]
+        axes = index if type(index) is tuple else (index,)
+        if all(map(_is_whole_number, axes)):
+            found = rows[index]
+            self._rows[id(found)] = table, (*before, *map(int, axes)), found
+            return found
+        of_part = part_for(table, (*before, *axes))
+        return _with_wide_sums(torch.Tensor.__getitem__, list(of_part or (rows, index)), {})
+
+
+def _may_make_leaves() -> bool:
+    return torch.is_grad_enabled() and not torch._C._are_functorch_transforms_active()
+
+
+def _is_whole_number(index: Any) -> bool:
+    return type(index) is int or (isinstance(index, torch.Tensor) and index.ndim == 0 and index.dtype == torch.int64)
 
 
 def _with_wide_sums(func: Any, args: list[Any], options: dict[str, Any]) -> Any:

@@ -1,6 +1,6 @@
 """Gradients through a `score_mod`, block by block: PyTorch finds them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from importlib import import_module
@@ -13,12 +13,13 @@ from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
+from cqs.scores.table_parts import Origin, origin_of
 from cqs.types import Array
 
 __all__ = ["CapturedSums", "added", "check_differentiable", "with_vjp"]
 
-# gradient of the new scores -> gradients of the scores, and of each tensor that the function captures
-VJP = Callable[[Array], tuple[Array, list[Array | None]]]
+Terms = list[tuple[Origin, Array]]  # gradients of tensors that a function captures, or of parts of them
+VJP = Callable[[Array], tuple[Array, Terms]]  # gradient of the new scores -> that of the scores, and terms
 
 
 def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> None:
@@ -68,9 +69,12 @@ class CapturedSums:
     of_heads: dict[tuple[int, ...], list[Array | None]] = field(default_factory=dict)
     head: tuple[int, ...] = ()
 
-    def add(self, gradients: Sequence[Array | None]) -> None:
+    def add(self, terms: Terms) -> None:
         """Add the gradients of a block of scores."""
-        self.of_heads[self.head] = added(self.of_heads.get(self.head, ()), gradients)
+        sums = self.of_heads[self.head] = self.of_heads.get(self.head) or [None for _ in self.leaves]
+        for (table, place), gradient in terms:
+            n = [id(x) for x in self.leaves].index(id(table))
+            sums[n] = _with_term(sums[n], table, place, gradient)
 
     def keep(self, gradients: Sequence[Array | None]) -> None:
         """Keep the gradients of the whole call as those of the tensors; zeros if no pair has added any."""
@@ -88,25 +92,38 @@ class CapturedSums:
         return reduce(added, filter(None, (self.of_heads[head] for head in sorted(self.of_heads))), [])
 
 
-def _has_others(new: Array, leaves: Sequence[Array]) -> bool:
-    """Whether a tensor was computed from others that require gradients."""
+def _with_term(total: Array | None, table: Array, place: tuple[Array, ...], gradient: Array) -> Array:
+    """Add a gradient to the sum for a table, in place if it is that of a part. The sum shares no memory with it."""
+    if not place:
+        return gradient.clone() if total is None else _sum(total, gradient)
+    total = gradient.new_zeros(table.shape) if total is None else total.to_dense()
+    total[place] += gradient
+    return total
+
+
+def _leaves_of(new: Array) -> Iterator[Array]:
+    """Yield the leaves that a tensor was computed from, and that require gradients."""
+    if new.is_leaf and new.requires_grad:
+        yield new
     visited, pending = set(), [new.grad_fn]
     while pending:
         node = pending.pop()
         if node is None or node in visited:
             continue
         visited.add(node)
-        leaf = getattr(node, "variable", None)
-        if leaf is not None and not any(leaf is x for x in leaves):
-            return True
+        if (leaf := getattr(node, "variable", None)) is not None:
+            yield leaf
         pending += (parent for parent, _ in node.next_functions)
-    return False
 
 
 def added(sums: Sequence[Array | None], gradients: Sequence[Array | None]) -> list[Array | None]:
     """Add gradients, each of which may be None. Empty `sums` count as 0."""
     pairs = zip(sums or [None] * len(gradients), gradients, strict=True)
-    return [b if a is None else a if b is None else a + b for a, b in pairs]
+    return [b if a is None else a if b is None else _sum(a, b) for a, b in pairs]
+
+
+def _sum(a: Array, b: Array) -> Array:
+    return b + a if a.is_sparse and not b.is_sparse else a + b  # PyTorch refuses the other order
 
 
 def with_vjp(
@@ -123,36 +140,38 @@ def with_vjp(
     with torch.inference_mode(False), torch.enable_grad(), as_it_is:
         input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
         new = score_mod(input_scores.requires_grad_(), queries, keys)
-    if new.requires_grad and _has_others(new, (input_scores, *leaves)):
+    used = [x for x in _leaves_of(new) if x is not input_scores]
+    if not {id(origin_of(x).table) for x in used} <= set(map(id, leaves)):
         raise OptionError.of("score_mod", *LOST)
 
-    def differentiate(dnew: Array) -> tuple[Array, list[Array | None]]:
+    def differentiate(dnew: Array) -> tuple[Array, Terms]:
         if not new.requires_grad:
-            return dnew * 0, [None for _ in leaves]
+            return dnew * 0, []
         with torch.inference_mode(False):
             of_new = as_tensor(dnew).to(new.dtype, copy=True)
-            dscores, *of_leaves = torch.autograd.grad(new, [input_scores, *leaves], of_new, allow_unused=True)
+            dscores, *of_used = torch.autograd.grad(new, [input_scores, *used], of_new, allow_unused=True)
         dscores = torch.zeros_like(input_scores) if dscores is None else dscores
-        wide = [None if x is None else x.to(torch.promote_types(x.dtype, torch.float32)) for x in of_leaves]
-        is_spoilt = not all(x is None or x.sum().isfinite() for x in wide)  # a sum, since gradients may be sparse
+        found = zip(map(origin_of, used), of_used, strict=True)
+        terms = [(origin, x.to(torch.promote_types(x.dtype, torch.float32))) for origin, x in found if x is not None]
+        is_spoilt = not all(x.sum().isfinite() for _, x in terms)  # a sum, since gradients may be sparse
         if is_spoilt and of_new.isfinite().all() and not of_new.all():
-            wide = _of_seen_pairs(score_mod, input_scores, queries, keys, leaves, of_new)
-        return (dscores if is_tensor(scores) else like_scores(dscores, scores)), wide
+            terms = _of_seen_pairs(score_mod, input_scores, queries, keys, leaves, of_new)
+        return (dscores if is_tensor(scores) else like_scores(dscores, scores)), terms
 
     return (new.detach().to(scores.dtype) if is_tensor(scores) else like_scores(new, scores)), differentiate
 
 
 def _of_seen_pairs(
     score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...], dnew: Array
-) -> list[Array | None]:
+) -> Terms:
     """Return the gradients of captured tensors, from the pairs where `dnew` is not 0. Takes a call for each row.
 
     A function need not be defined for hidden pairs, such as `log(1 + i - j)` under a causal mask. PyTorch would add
     0 times NaN for these.
     """
-    sums: list[Array | None] = [None for _ in leaves]
+    sums = CapturedSums(leaves)
     for i, is_seen in enumerate(dnew != 0):
         if is_seen.any():
             _, vjp = with_vjp(score_mod, scores[i : i + 1, is_seen], q_idx[i : i + 1], k_idx[is_seen], leaves)
-            sums = added(sums, vjp(dnew[i : i + 1, is_seen])[1])
-    return sums
+            sums.add(vjp(dnew[i : i + 1, is_seen])[1])
+    return [(Origin(leaf), x) for leaf, x in zip(leaves, sums.total(), strict=False) if x is not None]

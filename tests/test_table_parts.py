@@ -1,0 +1,73 @@
+"""A block of scores has gradients only for the part of a large trained tensor that its `score_mod` reads."""
+
+from typing import Any
+
+import pytest
+
+from cqs.masks import Sinks, SlidingWindow
+from cqs.scores.score_mod_gradients import CapturedSums
+from cqs.scores.table_parts import origin_of, part_for
+
+torch = pytest.importorskip("torch")
+
+from cqs.autograd import attention  # noqa: E402
+
+N, LONG = 600, 1 << 17
+BY_PARTS = {  # shape of the table, and its term for a head and pairs
+    "tokens": ((2, LONG), lambda x, h, i, j: x[h, i].sin() * x[h, j]),
+    "a row first": ((2, LONG), lambda x, h, i, j: x[h][j]),
+    "a tensor of the head": ((2, LONG), lambda x, h, i, j: x[h.abs()][j] * x[h, i]),
+    "signed distances": ((2, LONG), lambda x, h, i, j: x[-1, j - i + 5]),
+    "scattered": ((2 * LONG,), lambda x, h, i, j: x[j % 90 * 2900]),
+    "points": ((LONG, 3), lambda x, h, i, j: (x[i] * x[j, :]).sum(-1)),
+    "pairs": ((12, N, N), lambda x, h, i, j: x[h, i, j]),
+    "changed in place": ((2, LONG), lambda x, h, i, j: x[h, j].mul_(2)),
+}
+OTHERS = {
+    "also as a whole": ((2, LONG), lambda x, h, i, j: x[h, j] * x.sum() / 500),
+    "one entry by two indices": ((2 * LONG,), lambda x, h, i, j: x[j // 2 - j % 2 * 2 * LONG]),
+    "an ellipsis": ((2 * LONG,), lambda x, h, i, j: x[..., j]),
+    "one pair at a time": ((LONG, 3), lambda x, h, i, j: x[i].dot(x[j])),
+    "undefined where hidden": ((2, LONG), lambda x, h, i, j: x[h, j] * (4 + i - j).double().log()),
+}
+
+
+@pytest.mark.parametrize("name", BY_PARTS | OTHERS)
+@pytest.mark.parametrize("workers", [1, 3])
+def test_gradients_are_those_of_the_formula(workers: int, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (shape, term), add, sizes = (BY_PARTS | OTHERS)[name], CapturedSums.add, []
+    monkeypatch.setattr(CapturedSums, "add", lambda s, new: (add(s, new), sizes.extend(x.numel() for _, x in new)))
+    torch.manual_seed(0)
+    (dout, q, k, v), table = torch.randn(4, 2, N, 4).double(), torch.randn(shape).double().requires_grad_()
+    mask = SlidingWindow(20) | Sinks(2)
+    out = attention(q, k, v, mask=mask, workers=workers, score_mod=lambda s, b, *rest: s + term(table, *rest))
+
+    i, j = torch.from_numpy(mask.block(range(N), range(N))).nonzero().T
+    bias, of_pairs = torch.full((2, N, N), -torch.inf).double(), torch.vmap(term, (None, None, 0, 0))
+    for h in torch.arange(2):
+        bias[h, i, j] = of_pairs(table, h, i, j)
+    plain = (q @ k.mT / 2 + bias).softmax(-1) @ v
+    torch.testing.assert_close(*(torch.autograd.grad(x, table, dout)[0] for x in (out, plain)), rtol=0, atol=1e-11)
+    assert name in OTHERS or max(sizes) <= table.numel() / 8
+
+
+def test_parts_of_a_16_bit_table_have_the_sums_of_the_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    (dout, *qkv), table = torch.randn(4, 2, 150, 4), torch.randn(2, LONG).bfloat16().requires_grad_()
+
+    def gradient() -> Any:
+        return torch.autograd.grad(attention(*qkv, score_mod=lambda s, b, h, i, j: s + table[h, i - j]), table, dout)[0]
+
+    by_parts = gradient()
+    monkeypatch.setattr("cqs.autograd.captured.part_for", lambda *_: None)
+    assert torch.equal(by_parts, gradient())
+
+
+def test_a_part_has_only_the_keys_of_a_window_and_of_sinks() -> None:
+    table, keys = torch.randn(2, LONG), torch.tensor([0, 1, 90_000, 90_001])
+    part, index = part_for(table, (1, keys))
+    assert part.shape == (1, 4)
+    assert torch.equal(part[index], table[1, keys])
+    assert origin_of(part).table is table
+    with pytest.raises(IndexError):
+        part_for(table, (1, keys + 50_000))
