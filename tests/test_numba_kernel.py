@@ -203,7 +203,7 @@ def test_special_numbers_go_where_they_go_in_the_numpy_kernel(special: float, wh
         assert np.isfinite(one[:, :200]).all()
 
 
-def test_values_that_are_all_zero_are_computed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_that_are_all_zero_or_tiny_are_computed_once(monkeypatch: pytest.MonkeyPatch) -> None:
     q, k, v = np.random.default_rng(1).standard_normal((3, 2, 2, 60, 8), dtype=np.float32)
     v[1, 1] = 0
     whole = attend(q, [KeyChunk(k, v)], scale=1.0)
@@ -211,9 +211,8 @@ def test_values_that_are_all_zero_are_computed_once(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(numba.numpy_threads.Call, "run", None)
     found = attend(q, [KeyChunk(k[..., :9, :], v[..., :9, :]), KeyChunk(k[..., 9:, :], v[..., 9:, :])], scale=1.0)
     np.testing.assert_allclose(found.lse, whole.lse, rtol=1e-6)
-    v[1, 1, 59] = 1e-36  # too small for the compiled loops
-    with pytest.raises(TypeError):
-        attend(q, [KeyChunk(k, v)], scale=1.0)
+    v[1, 1, 59] = 1e-36
+    assert_exact(attend(q, [KeyChunk(k, v)], scale=1.0).out[1, 1:], q[1, 1:], k[1, 1:], v[1, 1:], scale=1.0)
 
 
 @pytest.mark.parametrize("block_bytes", [1 << 12, 1 << 21])

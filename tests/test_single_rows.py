@@ -41,14 +41,12 @@ def test_huge_scores_are_rounded_alike_if_only_one_pass_takes_single_rows(T: int
     np.testing.assert_allclose(cqs.attention_map(q, k, lse, mask=mask).sum(axis=-1), 1, rtol=1e-6)
 
 
-@pytest.mark.parametrize(("size", "n_blocks"), [(1, 0), (1e-35, 5)])
-def test_rows_of_zeros_are_only_computed_again_if_their_neighbours_are_tiny(
-    size: float, n_blocks: int, monkeypatch
-) -> None:
+@pytest.mark.parametrize("size", [1, 1e-35, 1e-40])
+def test_rows_of_zeros_and_tiny_rows_are_computed_once(size: float, monkeypatch) -> None:
     (q, k, v), calls = inputs(), counted(monkeypatch, kernel._Call, "_attend_carefully")
     v *= size * (np.arange(N)[:, None] % 20 == 0)
     assert_exact(cqs.attention(q, k, v, mask=SEEN, workers=1), q, k, v, mask=SEEN)
-    assert len(calls) == n_blocks
+    assert not calls
 
 
 @pytest.mark.parametrize("poison", [np.nan, -np.inf])

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.masks import SlidingWindow
 from cqs.oracle.arithmetic import widened
 from cqs.testing import assert_exact
 
@@ -161,3 +162,31 @@ def test_the_smallest_weights_have_exact_gradients(dtype: str, least: int) -> No
     weights /= weights.sum(0)
     expected = weights[1:] * (1e20 - 1e20 * weights[1:].sum(0))
     np.testing.assert_allclose(found, expected.astype(np.float64), rtol=1e-3 if dtype == "float32" else 1e-11)
+
+
+_SOME = np.random.default_rng(0).random((70, 4000))
+MASKS = {"none": None, "window": SlidingWindow(9, 300), "keys": _SOME[:1] < 0.2, "pairs": _SOME < 0.01}
+
+
+@pytest.mark.parametrize(
+    ("dtype", "size"), [("float32", 1e-37), ("float32", 1e-41), ("bfloat16", 3e-39), ("float64", 1e-312)]
+)
+@pytest.mark.parametrize("mask", MASKS)
+@pytest.mark.parametrize("T", [1, 70])
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_tiny_values_and_zeros_need_no_array_code(
+    order: str, T: int, mask: str, dtype: str, size: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("cqs.kernels.numba.kernel._Call._attend_carefully")
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 4000, 16))
+    v[1, :2000] = 0
+    q, k, v = (np.asarray(x, getattr(ml_dtypes, dtype, dtype), order=order) for x in (4 * q[:, :T], k, size * v))
+    seen = MASKS[mask][:T] if mask == "pairs" else MASKS[mask]
+    assert_exact(cqs.attention(q, k, v, mask=seen, kernel="numba"), q, k, v, mask=seen)
+
+
+def test_a_subnormal_sum_survives_beside_large_ones_when_the_maximum_grows() -> None:
+    q, k, v = np.ones((1, 1, 1), np.float32), np.zeros((1, 1000, 1), np.float32), np.zeros((1, 1000, 2), np.float32)
+    k[0, -1], v[0, 0] = 8, (1e-38, 1)
+    out = cqs.attention(q, k, v, kernel="numba")
+    assert out[0, 0, 0] == np.float32(1e-38 / (999 + np.exp(8)))

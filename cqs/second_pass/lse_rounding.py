@@ -132,7 +132,7 @@ def _shifted(score_mod: Callable[..., Array] | None, shift: Array) -> Callable[.
 def dummy_values(problem: AttentionProblem, like: Array) -> Array:
     """Return values of width 1, for computing only the log-sum-exp of attention.
 
-    They are not 0, since kernels compute blocks whose results are all tiny again, with more care.
+    They are not 0, since blocks whose results are all too small for AMX are computed again.
     """
     xp, shape = namespace_of(like=like), (*problem.input_shapes["k"][:-1], 1)
     ones = xp.ones((1,) * len(shape), dtype=dtype_of(xp, problem.dtype), device=like.device)

@@ -29,14 +29,14 @@ from .number import IS_DOUBLE, ITEM, REAL, as_real
 from .panels import Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
 from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch
-from .results import TINY, are_finite, are_valid, write_rows
+from .results import are_finite, are_valid, write_rows
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .sharing import next_item
 from .tiles import FOLD_KEYS, add_keys, fill, fold
 from .vectors import HAS_AMX_TILES, LANES
 
-__all__ = ["TINY", "attend", "has_amx", "padded", "room_size"]
+__all__ = ["attend", "has_amx", "padded", "room_size"]
 
 _ZERO, _NOTHING, _NAN = as_real(0), as_real(-np.inf), as_real(np.nan)
 _ALIGNED = LINE_BYTES // ITEM  # numbers in a cache line, the alignment of buffers
@@ -275,7 +275,7 @@ def attend(
     most_scores : int
         Number of scores after which no other item is taken.
     is_left : bool, `(i,)`
-        Set to True for items taken here with an invalid result: not finite, or all so small that digits may be lost.
+        Set to True for items taken here with an invalid result: not finite, or all so small that AMX loses digits.
     lanes_a_row : int
         See `part_of_block`. No item has more heads.
     pieces : int
@@ -305,10 +305,11 @@ def attend(
         n_scores += n_lanes * n_keys
         # hidden keys may be NaN, as in the unused slots of a cache
         may_gather = not (must_gather or are_finite(result_flags)) and can_list(changing, of_keys, end_row - first_row)
-        if not are_valid(result_flags) and (item_pieces > 0 or may_gather) and begins and ends:
+        is_valid = are_valid(result_flags, item_pieces > 0 and n_lanes >= LEAST_SPLIT_LANES)
+        if not is_valid and (item_pieces > 0 or may_gather) and begins and ends:
             item_pieces, must_gather = 0, may_gather
             continue
-        is_left[item] = not are_valid(result_flags)
+        is_left[item] = not is_valid
         if n_scores >= most_scores:
             break
         item, item_pieces, must_gather = next_item(address_of(turn)), pieces, False

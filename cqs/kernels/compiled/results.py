@@ -14,12 +14,12 @@ from .panels import PANEL_TYPE
 from .reading import ROW, read, transpose_all, write
 from .vectors import LANES, all_less, any_less, largest_of, load, spread, store
 
-__all__ = ["TINY", "are_finite", "are_valid", "write_rows"]
+__all__ = ["are_finite", "are_valid", "write_rows"]
 
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
 _LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
-TINY = 2.0 ** (LIMITS.minexp + LIMITS.nmant + 7)  # the bound between small and large results
-_TO_ONE = as_real(1 / TINY)
+_TINY = 2.0 ** (LIMITS.minexp + LIMITS.nmant + 7)  # the bound between small and large results
+_TO_ONE = as_real(1 / _TINY)
 _NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
 
 
@@ -110,6 +110,9 @@ def are_finite(flags):
 
 
 @register_jitable
-def are_valid(flags):
-    """Return whether results with these flags of `write_rows` are finite, and not all so small that digits are lost."""
-    return are_finite(flags) and flags != _SMALL
+def are_valid(flags, is_by_amx):
+    """Return whether results with these flags of `write_rows` are finite, and not all so small that AMX lost digits.
+
+    Vectors only lose terms that are 2^LIFT times smaller than any normal number, as the plain formula does, too.
+    """
+    return are_finite(flags) and not (is_by_amx and flags == _SMALL)

@@ -212,21 +212,28 @@ def fold(sums, kept, n, adds):
         store(lost, sums + place)
 
 
+@of_vectors
+def _lowered(factor):
+    """Return two factors for a lifted one, such that nothing overflows or underflows between them."""
+    one, lower = spread(as_real(1)), spread(_LOWER)
+    return factor * where_less(factor, one, one, lower), where_less(factor, one, lower, one)
+
+
 @linked(void(int64, PANEL_TYPE, int64, int64))
 def _rescale_sums(sums, panel, factors, grew):
-    lower, width = spread(_LOWER), panel.width
+    width = panel.width
     for n in range(PANEL // LANES):
         if grew >> n & 1 == 0:
             continue
         if panel.pieces > 0:
-            times = load(factors + n * VECTOR_BYTES)
+            first, second = _lowered(load(factors + n * VECTOR_BYTES))
             for place in range(sums + n * VECTOR_BYTES, sums + width * ROW, ROW):
-                store(load(place) * lower * times, place)
+                store(load(place) * first * second, place)
             continue
         for j in range(n * LANES, min((n + 1) * LANES, panel.n_lanes)):
-            factor, row = spread(read(factors + j * ITEM, _ZERO)), sums + j * width * ITEM
+            (first, second), row = _lowered(spread(read(factors + j * ITEM, _ZERO))), sums + j * width * ITEM
             for e in range(0, width, LANES):
-                store(load(row + e * ITEM) * lower * factor, row + e * ITEM)
+                store(load(row + e * ITEM) * first * second, row + e * ITEM)
 
 
 @compiled(void(PANEL_TYPE, int64, int64, boolean))

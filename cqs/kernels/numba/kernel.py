@@ -83,7 +83,7 @@ def attend(
 
     The NumPy kernel computes calls with a `score_mod`. In smaller blocks, it also computes other changes that
     `is_compiled` rejects, heads of width 0, scales that `can_scale` rejects, and single blocks whose results are not
-    finite or all tiny.
+    finite, or all too small for AMX.
     """
     if is_computed(q, chunks, scale, region):
         return _Call.of(q, chunks, scale, region, block_bytes).computed(threads)
@@ -336,14 +336,9 @@ class _Call:
             self._attend_again([(x[:4], range(*table.blocks[x[4], :2].tolist())) for x in sorted(items.tolist())], work)
 
     def _mend(self, item: tuple[int, ...], work: Workspace) -> None:
-        """Compute single rows again if they are unusable as a block. The item has their heads and their first row."""
-        entry, _, head, n_heads, first = item
-        rows, out = range(first, min(first + _MENDED_ROWS, self.cut.shape.n_queries)), self.result.out
-        out = out.reshape(-1, *out.shape[-3:])[entry, head : head + n_heads, first : rows.stop]
-        loops = compiled("loops", self.dtype)
-        assert loops is not None
-        if not loops.TINY < max(out.max(initial=0), -out.min(initial=0)) < np.inf:
-            self._attend_again([(item[:4], rows)], work)
+        """Compute single rows again, as a block. The item has their heads and their first row."""
+        *heads, first = item
+        self._attend_again([(heads, range(first, min(first + _MENDED_ROWS, self.cut.shape.n_queries)))], work)
 
     def _attend_again(self, blocks: Sequence[tuple[Sequence[int], range]], work: Workspace) -> None:
         """Compute blocks carefully, given their heads and rows. The buffers of the loops are freed meanwhile."""
@@ -375,7 +370,7 @@ class _Call:
     def _attend_carefully(
         self, entry: int, kv_head: int, head: int, n_heads: int, rows: range, work: Workspace
     ) -> None:
-        """Compute a block with the NumPy kernel, because results are not finite or all tiny.
+        """Compute a block with the NumPy kernel, because results are not finite, or all too small for AMX.
 
         That kernel leaves hidden keys out where values are not finite, instead of giving them weight 0. It computes one
         head at a time, to keep its blocks small. Nothing is left to do if all values of the head are zero.
