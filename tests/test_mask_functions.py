@@ -29,9 +29,10 @@ from cqs.scores import ALiBi
 
 @pytest.fixture
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave out what `bind` tries: some pairs alone, and one more to see whether a function takes tensors."""
+    """Leave out what `bind` tries: some pairs alone, and more to see which library a function is written for."""
     monkeypatch.setattr("cqs.masks.arbitrary.checked_calling", lambda *arguments, **_: arguments[-1])
-    monkeypatch.delitem(sys.modules, "torch", raising=False)
+    for library in "torch", "jax":
+        monkeypatch.delitem(sys.modules, library, raising=False)
 
 
 class Calls:

@@ -68,7 +68,7 @@ def needed_calling(
 
 def _is_for_jax(function: Callable[..., Any], arguments: Sequence[Any], is_right: Callable[[Any], bool]) -> bool:
     """Whether a function answers arrays of NumPy with one of JAX."""
-    if "jax" in sys.modules and isinstance(arguments[-1], np.ndarray):
+    if "jax" in sys.modules and any(isinstance(x, np.ndarray) for x in arguments):
         with suppress(Exception), _no_warnings():
             answer = function(*map(copy, arguments))
             return is_jax_array(answer) and is_right(answer)
