@@ -219,7 +219,7 @@ def assert_exact_gradients(
     keys = np.arange(problem.n_keys)
     formula = BackwardFormula(
         rows.q, dout.reshape(*rows.q.shape[:-1], dout.shape[-1]), rows.k, rows.v, problem.scale,
-        visible=rows.visible(keys), softcap=softcap, change=partial(scores.of_all, keys),
+        visible=rows.visible(keys), softcap=scores.softcap, change=partial(scores.of_all, keys),
         bias_shape=None if shape is None or len(arrays) == 3 else shape, is_relative=is_relative,
         sink_logits=_sinks(problem, sink_logits), dlse=dlse,
     )  # fmt: skip

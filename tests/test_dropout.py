@@ -218,3 +218,8 @@ def test_dropout_is_independent_of_a_random_mask_with_the_same_seed() -> None:
     zeros, weights_as_output = torch.zeros(4, 256, 1), torch.eye(256).expand(4, 256, 256)
     seen, kept = (attention(zeros, zeros, weights_as_output, mask=Random(0.5), dropout_p=p, seed=0) for p in (0, 0.3))
     assert kept.count_nonzero() / seen.count_nonzero() == pytest.approx(0.7, abs=0.01)
+
+
+@pytest.mark.parametrize("p", [np.float16(0.1), np.float32(0.1)])
+def test_the_dtype_of_the_probability_has_no_effect(p: Any) -> None:
+    assert torch.equal(*(attention(*inputs(), dropout_p=x, seed=1) for x in (p, float(p))))

@@ -15,7 +15,7 @@ from cqs.masks import Causal, Mask, NoMask, Random
 from cqs.oracle.arithmetic import matmul, shifted_exp
 from cqs.oracle.forward import EVALUATIONS, Rows
 from cqs.oracle.judging import judge_out
-from cqs.testing import assert_exact, reference_attention
+from cqs.testing import assert_exact, assert_exact_gradients, reference_attention
 from cqs.verify import verify_rows
 
 
@@ -281,3 +281,10 @@ def test_float64_is_checked_with_a_function_of_tensors() -> None:
         out = cqs.attention(*arrays(), score_mod=score_mod)
         assert_exact(out, *arrays(), score_mod=score_mod)
         assert not verify_rows(out * (1 + 1e-13), *arrays(), score_mod=score_mod).passed
+
+
+def test_a_soft_cap_may_be_a_tensor() -> None:
+    cap, x = pytest.importorskip("torch").tensor(0.7), np.random.default_rng(0).standard_normal((4, 1, 9, 4))
+    out, lse = cqs.attention(*x[1:], softcap=cap, return_lse=True)
+    assert_exact(out, *x[1:], softcap=cap)
+    assert_exact_gradients(cqs.attention_backward(*x, out, lse, softcap=cap), *x, softcap=cap)

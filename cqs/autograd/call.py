@@ -181,7 +181,7 @@ def _attention(
     of_mask = Constants() if has_graph and parts_of_caller(mask) else None
     options = Options(keywords, isinstance(bias, Relative), uses, of_mask=of_mask, by_tokens=by_tokens)
     inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), mask, seed)
-    out, lse = with_dropout(options, inputs, dropout_p) if dropout_p > 0 else attend(options, inputs)
+    out, lse = with_dropout(options, inputs, float(dropout_p)) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
 

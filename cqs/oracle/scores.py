@@ -34,6 +34,7 @@ class ScoreFormula:
         if bias is not None and not isinstance(bias, ALiBi):
             bias = with_numbers(bias, as_numpy("bias", numbers_of(bias)))
         scores = Scores.of(problem, np.empty(0), softcap, bias, score_mod)
+        softcap = None if softcap is None else float(softcap)
         return cls(problem, softcap, bias, None if scores is None else scores.score_mod)
 
     def of_head(self, head: tuple[int, ...], queries: Integers, keys: Integers, scores: Floats) -> Floats:
