@@ -211,7 +211,7 @@ class Computation:
                 queries[0] if len(queries) == 1 else concat_rows(namespace_of(q=queries[0]), queries),
                 chunks,
                 scale=self.problem.scale,
-                region=Region.of(bundle, self.problem.mask, self.scores),
+                region=Region.of(bundle, self.problem, self.scores),
                 threads=self.threads,
                 block_bytes=self.grain.block_bytes,
                 heads=task.heads,
@@ -219,7 +219,7 @@ class Computation:
 
     def _attend_in_place(self, task: Task, bundle: Bundle, q: Array, keys: KeyChunk) -> Partial:
         """Call the kernel, given all tokens."""
-        region, block_bytes = Region.of(bundle, self.problem.mask, self.scores), self.grain.block_bytes
+        region, block_bytes = Region.of(bundle, self.problem, self.scores), self.grain.block_bytes
         return attend_in_place(
             self.attend, q, keys, scale=self.problem.scale, region=region, threads=self.threads,
             block_bytes=block_bytes, heads=task.heads,

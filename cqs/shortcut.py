@@ -7,6 +7,7 @@ same, bit for bit.
 
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache, wraps
 from math import prod
 from typing import Any, TypeVar, cast
@@ -110,7 +111,8 @@ def _is_one_short_call(plan: Plan) -> bool:
     is_short = problem.flops_without_mask <= _MOST_FLOPS and 0 < prod(problem.out_shape) <= _MOST_NUMBERS
     if not is_short or len(plan) > 1 or plan.grain.is_streamed:
         return False
-    return [Region.of(bundle, problem.mask, None) for bundle in plan.task(0).bundles] == [_whole(problem)]
+    regions = [replace(Region.of(bundle, problem, None), extent=None) for bundle in plan.task(0).bundles]
+    return regions == [_whole(problem)]
 
 
 def _whole(problem: AttentionProblem, scores: Scores | None = None) -> Region:

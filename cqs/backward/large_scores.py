@@ -10,7 +10,9 @@ from cqs.engines import Engine
 from cqs.errors import BudgetError
 from cqs.kernels.numba.kernel import uses_amx
 from cqs.kernels.recomputed_weights import coarse_rows, large_rows
+from cqs.problem import AttentionProblem
 from cqs.schedule import Plan
+from cqs.schedule.block_sizes import FEW_LANES
 from cqs.second_pass.lse_rounding import RowsOf, has_rows
 from cqs.types import Array
 
@@ -48,14 +50,20 @@ def corrected(
     if not has_rows(large_rows, lse):
         return Corrected(plan_for(has_rest=False), dlse, None)
     plan = plan_for(has_rest=has_rows(coarse_rows, lse))
-    rounds_alike = is_compiled(plan) and not uses_amx(plan.problem.dtype)
+    is_by_vectors = is_compiled(plan) and not uses_amx(plan.problem.dtype)
+    rounds_alike = is_by_vectors and not _has_low_blocks(plan.problem)
     try:
-        if rounds_alike and dlse is not None and dlse.any():  # graphs give zeros for none
-            smaller = plan_for(has_rest=True)
-            return Corrected(smaller, dlse, errors_in(lambda x: coarse_rows(x) | (large_rows(x) & (dlse != 0))))
         if not rounds_alike and is_complete and has_rows(sensitive_rows, lse):
             smaller, rest = plan_for(has_rest=True), rest_of(lambda x: coarse_rows(x) & ~sensitive_rows(x))
             return Corrected(smaller, *normalised(engine, smaller, worker, lse, dlse, rest))
+        if is_by_vectors and dlse is not None and dlse.any():  # graphs give zeros for none
+            smaller = plan_for(has_rest=True)
+            return Corrected(smaller, dlse, errors_in(lambda x: coarse_rows(x) | (large_rows(x) & (dlse != 0))))
     except BudgetError as error:  # training must not end because scores have grown to 128
         _log.info("the weights of large scores are not normalised, for which %s", error)
     return Corrected(plan, dlse, rest_of(coarse_rows))
+
+
+def _has_low_blocks(problem: AttentionProblem) -> bool:
+    """Whether a layout has blocks that one plan may compute by dot products, and another together with others."""
+    return 0 < problem.mask.query_step <= min(FEW_LANES, problem.n_queries - 1)

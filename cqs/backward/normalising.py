@@ -93,7 +93,7 @@ class _SummingWorker(GradientWorker):
         return GradientResult(task, tuple(parts), ())
 
     def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
-        rows, region = self.rows_of(task, bundle), Region.of(bundle, self.problem.mask, self.scores)
+        rows, region = self.rows_of(task, bundle), Region.of(bundle, self.problem, self.scores)
         xp, heads, regions = namespace_of(q=rows.q), tuple(rows.q.shape[:-2]), StackRegions(region, task.heads)
         sums = zeros(xp, (*rows.lse.shape, 2), rows.lse.dtype, rows.lse.device)
 
@@ -138,7 +138,7 @@ class _CompiledSummingWorker(_SummingWorker):
             return np.zeros((*rows.lse.shape, 2), rows.lse.dtype)
         with without_amx():
             part = attend_per_head(
-                attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p.mask, self.scores), threads=threads,
+                attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p, self.scores), threads=threads,
                 block_bytes=second_pass_careful_bytes(self.grain.block_bytes), heads=task.heads,
             )  # fmt: skip
         weight = np.exp(part.lse - rows.lse + part.rest)

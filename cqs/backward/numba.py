@@ -63,15 +63,12 @@ def differentiate_compiled(
     threads: int = 1,
     block_bytes: int = BLOCK_BYTES,
     bias_sums: Array | None = None,
-    n_alike: int = 1,
 ) -> Array:
     """Implement `cqs.backward.heads.Differentiate` for NumPy arrays.
 
     Array code computes what the loops do not support: changes of scores that `is_compiled` rejects, heads of width 0,
     scales that are 0, very small or very large, and rows whose gradients are not finite. Beyond the result, each thread
     holds the gradients of the keys of one head and about 2 MiB. Heads share up to `shared_table_bytes` of tables.
-
-    If the call has only one of the heads of a key head, `n_alike` is `Region.n_alike` of them all.
     """
     if not is_supported(rows, scale, region):
         block_bytes = block_bytes if region.has_score_mod else second_pass_careful_bytes(block_bytes)
@@ -80,7 +77,7 @@ def differentiate_compiled(
             bias_sums=bias_sums,
         )  # fmt: skip
     shared = rows.q.shape[-3] // chunks[0].k.shape[-3]
-    variation = Variation(region, (), rows.q.shape[:-2], max(shared, n_alike), shared > 1 and bias_sums is None)
+    variation = Variation(region, (), rows.q.shape[:-2], shared, shared > 1 and bias_sums is None)
     return Call(rows, chunks, gradients, scale, variation, block_bytes, bias_sums).computed(threads)
 
 
@@ -302,7 +299,7 @@ class Call:
             tuple(room), (dk, dv, used), MOST_NUMBA_KEYS, self.dq.reshape(-1, *self.dq.shape[-2:]),
             (table.begins, table.ends, *when), is_fit, of_bias,
             bias_sums.reshape(-1) if is_buffer and bias_sums is not None else np.empty(0, self.dtype),
-            self.variation.lanes_a_row,
+            self.variation.summing,
         )  # fmt: skip
         if table.ends:
             advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))

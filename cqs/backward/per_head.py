@@ -61,7 +61,6 @@ def differentiate_per_head(
         region = region.at(head_in_problem(heads, (0,) * len(batch)))
         return kernel(rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     if is_compiled := kernel is differentiate_compiled:
-        kernel = partial(differentiate_compiled, n_alike=region.n_alike(rows.q.shape[-3] // chunks[0].k.shape[-3]))
         together = differentiate_together(
             rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes,
             entries=tuple(head_in_problem(heads, b) for b in np.ndindex(*batch)), bias_sums=bias_sums,

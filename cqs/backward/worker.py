@@ -134,7 +134,7 @@ class GradientWorker:
     ) -> None:  # fmt: skip
         """Add the contribution of a bundle to the sums of its task."""
         of_keys, of_bias = [sums.keys[group] for group in bundle.keys], sums.next_of_bias(bundle, chunks[0].k)
-        region = Region.of(bundle, self.problem.mask, scores)
+        region = Region.of(bundle, self.problem, scores)
         rows = self.rows_of(task, bundle)
         with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
             dq = differentiate_per_head(

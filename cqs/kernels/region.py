@@ -27,6 +27,7 @@ from cqs.kernels.hidden import (
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.algebra import are_heads_alike
 from cqs.masks.runs import MOST_GAP, merged
+from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle
 from cqs.scores import Scores
 from cqs.types import Array, Booleans, Integers, Namespace
@@ -61,17 +62,21 @@ class Region(Axes):
         Pairs (run of queries, run of keys) that belong to another task.
     scores : Scores, optional
         Changes that are made to scores before the mask.
+    extent : (int, int), optional
+        Number of queries, and `n_alike`, of the whole problem. Kernels round scores alike in all of its regions.
     """
 
     mask: Mask = field(default_factory=NoMask)
     foreign: frozenset[tuple[int, int]] = frozenset()
     scores: Scores | None = None
+    extent: tuple[int, int] | None = None
 
     @classmethod
-    def of(cls, bundle: Bundle, mask: Mask, scores: Scores | None) -> Self:
+    def of(cls, bundle: Bundle, problem: AttentionProblem, scores: Scores | None) -> Self:
         """Return the region of a bundle's tiles."""
         queries = tuple(strip.query.tokens for strip in bundle.strips)
-        return cls(queries, tuple(group.tokens for group in bundle.keys), mask, bundle.foreign, scores)
+        extent = problem.n_queries, _n_alike(problem.mask, problem.n_heads // max(problem.n_kv_heads, 1))
+        return cls(queries, tuple(group.tokens for group in bundle.keys), problem.mask, bundle.foreign, scores, extent)
 
     @classmethod
     def whole(cls, n_queries: int, n_keys: int, mask: Mask | None = None) -> Self:
@@ -105,7 +110,7 @@ class Region(Axes):
 
     def n_alike(self, shared: int) -> int:
         """Return `shared`, the query heads of a key head, if these are known to have the same mask; else 1."""
-        return shared if shared > 1 and are_heads_alike(self.mask, shared) else 1
+        return _n_alike(self.mask, shared)
 
     @property
     def has_head_scores(self) -> bool:
@@ -367,3 +372,7 @@ def _block_of(mask: Mask, queries: range, keys: range) -> Booleans:
     for hull in merged([*mask.may_reach(queries, keys)], len(keys)):
         seen[:, hull.start - keys.start : hull.stop - keys.start] = mask.block(queries, hull)
     return seen
+
+
+def _n_alike(mask: Mask, shared: int) -> int:
+    return shared if shared > 1 and are_heads_alike(mask, shared) else 1

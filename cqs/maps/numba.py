@@ -122,7 +122,7 @@ class _Call:
         return (
             places([q], kind)[:, 0], places_of_keys([KeyChunk(k, k) for k in keys], kind), lse, rest, row_bins,
             column_bins, sums.reshape(-1, *sums.shape[-2:]), of_queries, of_scores, cut.variation.hidden_keys,
-            np.cumsum([0, *cut.sizes], dtype=np.int64), *cut.variation.changes(of_scores), cut.variation.lanes_a_row,
+            np.cumsum([0, *cut.sizes], dtype=np.int64), *cut.variation.changes(of_scores), cut.variation.summing,
             cut.most_scores,
         )  # fmt: skip
 

@@ -148,7 +148,7 @@ class MapWorker:
     ) -> None:
         """Add the weights of a bundle's tiles to `sums`, for all heads of a block."""
         p, groups = self.problem, [strip.query for strip in bundle.strips]
-        region = Region.of(bundle, p.mask, self.scores)
+        region = Region.of(bundle, p, self.scores)
         q, lse = _rows("q", self.q, block, groups), _rows("lse", self.lse, block, groups)
         rest = None if self.rest is None else _rows("rest", self.rest, block, groups)
         rows, columns = map(Bins.numbers, self.bins, (_runs(groups), _runs(bundle.keys)), task_bins)

@@ -11,7 +11,7 @@ from concurrent.futures import Executor
 from math import prod
 from typing import Any
 
-from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host
+from cqs.backend.arrays import dtype_of, is_cupy, namespace_of, on_host, plain_arithmetic
 from cqs.call import prepare_call
 from cqs.engines import Engine
 from cqs.kernels.recomputed_weights import coarse_rows
@@ -28,6 +28,7 @@ __all__ = ["BYTES_PER_ROW", "RowsOf", "dummy_values", "has_rows", "is_coarse", "
 
 RowsOf = Callable[[Array], Array]  # takes log-sum-exps, and returns which of them it chooses
 BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp beside its call of attention; 65 measured
+_NEARLY = 0.99  # an error may exceed half of the distance between numbers by 1 %
 _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temporary arrays of that size
 
 
@@ -111,10 +112,11 @@ def rounding_errors(
         rest = computed(_shifted(score_mod, shift), None).lse
         if sink_logits is not None:
             rest = xp.logaddexp(rest, sink_logits.astype(lse.dtype)[..., None] - shift)
-        again = shift + rest
-    else:
-        again, rest = computed(score_mod, sink_logits)
-    return xp.where(coarse & (again == lse), rest, xp.zeros_like(rest))
+        return xp.where(coarse & (shift + rest == lse), rest, xp.zeros_like(rest))
+    again, rest = computed(score_mod, sink_logits)
+    with plain_arithmetic():
+        rest = (again - lse) + rest  # another plan may round a near tie the other way
+        return xp.where(coarse & (lse + _NEARLY * rest == lse), rest, xp.zeros_like(rest))
 
 
 def _shifted(score_mod: Callable[..., Array] | None, shift: Array) -> Callable[..., Array]:

@@ -1,6 +1,6 @@
 """The worker of tangents: it computes the contribution of a task's pairs to those of the output or of the gradients."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
@@ -93,7 +93,8 @@ class TangentWorker:
         q = strips["q"][0]
         xp, of_bias = namespace_of(q=q), sums.next_of_bias(bundle, q)
         of_queries = sums.zeros((*q.shape[:-2], bundle.shape[0], self.kind.width(self.problem)), q)
-        of_bundle = Region.of(bundle, self.problem.mask, self.scores), Region.of(bundle, NoMask(), self.scores_dot)
+        masked = Region.of(bundle, self.problem, self.scores)
+        of_bundle = masked, replace(masked, mask=NoMask(), scores=self.scores_dot)
         regions = [StackRegions(region, heads) for region in of_bundle]
 
         def add(stack: Stack, of_keys: Stack, bias_sums: Array | None, space: Workspace) -> None:

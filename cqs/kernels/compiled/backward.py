@@ -227,10 +227,10 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
 
 
 @inlined
-def _block(room, n_rows, n_heads, lanes_a_row, depth, value_depth, tokens, n_queries):
+def _block(room, n_rows, n_heads, summing, depth, value_depth, tokens):
     """Return a block whose panels have about the same size; see `differentiate` for the arguments."""
     n_lanes, levels = n_heads * n_rows, address_of(room[8])
-    part = part_of_block(n_rows, lanes_a_row, n_queries, depth)
+    part = part_of_block(n_rows, summing, depth)
     dots = address_of(room[4]) + 3 * TILE_KEYS * ROW if part == 0 else 0
     return Block(
         n_rows, n_lanes, padded(-(-n_lanes // -(-n_lanes // PANEL))), depth, value_depth, address_of(room[0]),
@@ -262,13 +262,13 @@ _ROOM = types.UniTuple(REAL[::1], 11)
         REAL, REAL, REAL, int64[:, ::1], int64[:, ::1], int64[:, ::1], int32[::1],
         uint32[::1], boolean[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], _ROOM,
         types.UniTuple(REAL[::1], 3), int64, REAL[:, :, ::1], types.UniTuple(boolean, 4), boolean[::1],
-        types.UniTuple(int64, 3), REAL[::1], int64,
+        types.UniTuple(int64, 3), REAL[::1], types.UniTuple(int64, 2),
     )
 )  # fmt: skip
 def differentiate(
     queries, douts, chunks, gradients, starts, lse, delta, query_factor, factor, scale, items, blocks, pieces, bounds,
     words, hidden_keys, change, of_heads, slopes, tokens, room, sums, most_keys, dq, when, is_fit, bias_sums,
-    head_sums, lanes_a_row,
+    head_sums, summing,
 ):  # fmt: skip
     """Compute gradients item by item. An item is some query heads that share a key head, in some blocks of rows.
 
@@ -313,8 +313,8 @@ def differentiate(
     head_sums : REAL
         Empty, or the numbers of that accumulator if it is a buffer for one head. It is reset for each item, and added
         to the item's part of the gradient if the item is fit.
-    lanes_a_row : int
-        See `part_of_block`. No item has more heads.
+    summing : (int, int)
+        See `part_of_block`.
     """
     (begins, ends, opens, closes), (bias_at, bias_row, bias_item) = when, bias_sums
     dq_sums = address_of(room[7])
@@ -334,7 +334,7 @@ def differentiate(
         for m in range(items[item, 4], items[item, 5]):
             first_row, n_rows = blocks[m, 0], blocks[m, 1] - blocks[m, 0]
             of_rows = address_of(tokens) + first_row * tokens.itemsize
-            block = _block(room, n_rows, items[item, 3], lanes_a_row, depth, value_depth, of_rows, dq.shape[1])
+            block = _block(room, n_rows, items[item, 3], summing, depth, value_depth, of_rows)
             n_panels = -(-block.n_lanes // PANEL)
             n_sums, block_bias = n_panels * PANEL * width, bias_at + first_row * bias_row
             if begins:

@@ -13,7 +13,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic, register_jitable
 
 from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
-from cqs.schedule.block_sizes import FEW_LANES, TILE_KEYS
+from cqs.schedule.block_sizes import TILE_KEYS
 
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
@@ -29,13 +29,13 @@ _INTEGER = ir.IntType(64)
 
 
 @register_jitable
-def part_of_block(n_rows, lanes_a_row, n_queries, depth):
+def part_of_block(n_rows, summing, depth):
     """Return `part_of_score` for a block of rows, or 0 if `score_few` computes its scores.
 
-    Huge scores must have the same bits in all passes, which join different numbers of heads. So what counts is
-    `lanes_a_row`, which is at least the most heads that any pass joins; see `cqs.kernels.numba.heads.Variation`.
+    `summing` is that of a `cqs.kernels.numba.heads.Variation`.
     """
-    return 0 if lanes_a_row * n_rows <= FEW_LANES and depth % LANES == 0 else part_of_score(n_queries, depth)
+    few_rows, n_queries = summing
+    return 0 if n_rows <= few_rows and depth % LANES == 0 else part_of_score(n_queries, depth)
 
 
 @register_jitable

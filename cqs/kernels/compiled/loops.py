@@ -8,7 +8,7 @@ GIL.
 from typing import NamedTuple
 
 import numpy as np
-from numba import boolean, int32, int64, uint32, void
+from numba import boolean, int32, int64, types, uint32, void
 from numba.extending import register_jitable
 
 from cqs.kernels.numba.scores import Change
@@ -176,13 +176,13 @@ def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, roo
 @inlined
 def _attend_item(
     queries, shifts, chunks, query_factor, factor, scale, item, rows, runs, flags, change, tokens, room, most_keys, out,
-    lse, rest, begins, ends, lanes_a_row, pieces,
+    lse, rest, begins, ends, summing, pieces,
 ):  # fmt: skip
     """Compute attention for the query heads of an item. Return the flags of `write_rows`, and the number of keys."""
     batch, kv_head, head, n_heads, _ = item
     first_row, end_row, first_run, end_run = rows
     n_lanes = n_heads * (end_row - first_row)
-    part = part_of_block(end_row - first_row, lanes_a_row, out.shape[1], queries[0, 5])
+    part = part_of_block(end_row - first_row, summing, queries[0, 5])
     block = _block(n_lanes, end_row - first_row, queries[0, 5], part, out.shape[2], tokens, pieces, room)
     n_panels = n_panels_of(block)
     n_sums, is_small = n_panels * (block.width + 1) * PANEL, False
@@ -223,13 +223,13 @@ def _attend_item(
         int64[:, ::1], int64[:, ::1], int64[:, :, :, ::1], REAL, REAL, REAL, int64[:, ::1], int64[:, ::1],
         int64[:, ::1], int32[::1], uint32[::1], boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1],
         int64[::1], REAL[::1], int64, int64, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1], boolean, boolean, int64[::1],
-        int64, boolean[::1], int64, int64,
+        int64, boolean[::1], types.UniTuple(int64, 2), int64,
     )
 )  # fmt: skip
 def attend(
     queries, shifts, chunks, query_factor, factor, scale, items, blocks, runs, bounds, words, hidden_keys, starts,
     change, of_heads, slopes, tokens, room_array, most_lanes, most_keys, out, lse, rest, begins, ends, turn,
-    most_scores, is_left, lanes_a_row, pieces,
+    most_scores, is_left, summing, pieces,
 ):  # fmt: skip
     """Compute attention item by item. An item is one block of rows for heads that share a key head.
 
@@ -276,8 +276,8 @@ def attend(
         Number of scores after which no other item is taken.
     is_left : bool, `(i,)`
         Set to True for items taken here with an invalid result: not finite, or all so small that AMX loses digits.
-    lanes_a_row : int
-        See `part_of_block`. No item has more heads.
+    summing : (int, int)
+        See `part_of_block`.
     pieces : int
         Number of pieces that each number is split into for AMX, which is used where it is faster; 0 if AMX is not
         available. If the result of an item is invalid, for example because numbers are too small for AMX, it is
@@ -299,7 +299,7 @@ def attend(
         result_flags, n_keys = _attend_item(
             queries, shifts_at, chunks, query_factor, factor, scale, items[item],
             (first_row, end_row, first_run, end_run), runs, flags, changing, tokens_at + first_row * tokens.itemsize,
-            room, most_keys, out, lse, rest, begins, ends, lanes_a_row,
+            room, most_keys, out, lse, rest, begins, ends, summing,
             item_pieces if n_lanes >= LEAST_SPLIT_LANES else 0,
         )  # fmt: skip
         n_scores += n_lanes * n_keys

@@ -148,14 +148,14 @@ def _add_run(chunks, batch, head, runs, p, end, block, room, flags, change, fact
 @compiled(
     int64(
         int64[:, ::1], int64[:, :, :, ::1], _OF_ROWS, _OF_ROWS, int64[::1], int64[::1], float64[:, :, ::1], REAL, REAL,
-        boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], int64, int64, int64[:, ::1],
-        int64[:, ::1], int32[::1], uint32[::1], int64[:, ::1], int64[::1], int64[::1], int64[::1],
+        boolean[::1], int64[::1], PLAIN_CHANGE_TYPE, int64[:, ::1], REAL[::1], int64[::1], types.UniTuple(int64, 2),
+        int64, int64[:, ::1], int64[:, ::1], int32[::1], uint32[::1], int64[:, ::1], int64[::1], int64[::1], int64[::1],
         types.UniTuple(int64, len(Room._fields)),
     )
 )  # fmt: skip
 def sum_weights(
     queries, chunks, lse, rest, row_bins, column_bins, sums, query_factor, factor, hidden_keys, starts, change,
-    of_heads, slopes, tokens, lanes_a_row, most_scores, blocks, runs, bounds, words, items, units, turn, taken,
+    of_heads, slopes, tokens, summing, most_scores, blocks, runs, bounds, words, items, units, turn, taken,
     buffers,
 ):  # fmt: skip
     """Add weights to the sums of their bins, item by item. Return the number of rows computed, over all heads.
@@ -192,7 +192,7 @@ def sum_weights(
         batch, kv_head, head, n_heads, m = items[taken[0]]
         first_row, end_row, first_run, end_run = blocks[m]
         first_head, of_rows = batch * (len(lse) // len(queries)) + head, address_of(tokens) + first_row * WIDE
-        part = part_of_block(end_row - first_row, lanes_a_row, lse.shape[1], queries[0, 5])
+        part = part_of_block(end_row - first_row, summing, queries[0, 5])
         block = _block(n_heads, end_row - first_row, queries[0, 5], part, of_rows, room)
         for n in range(n_panels_of(block) if first_run < end_run else 0):
             panel = panel_of(block, n)

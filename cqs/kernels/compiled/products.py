@@ -202,7 +202,7 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
 
 @register_jitable
 def part_of_score(n_queries, depth):
-    """Return how many products of a score are summed at a time, in a call with so many queries for each head.
+    """Return how many products of a score are summed at a time, in a problem with so many queries for each head.
 
     For a single query, the plain formula multiplies a matrix by a vector, which BLAS does in several sums side by side.
     One long sum has more than twice that error.

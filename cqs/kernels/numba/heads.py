@@ -22,7 +22,6 @@ from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.sparse_arrays import are_rows_better_alone, share_shown
 from cqs.kernels.numba.tables import Tables
 from cqs.kernels.region import Region
-from cqs.kernels.unlike_rows import may_have_unlike_rows
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
@@ -142,15 +141,18 @@ class Variation:
         return are_rows_better_alone(region, array, prod(self.heads), self.n_alike if self.may_join else 1)
 
     @lazy_property
-    def lanes_a_row(self) -> int:
-        """Lanes that a row counts as for `part_of_block`.
+    def summing(self) -> tuple[int, int]:
+        """What decides the order in which a score is summed: the most rows of a block for dot products, and T.
 
-        Rows that another pass may leave together count as all: single or unlike ones, and the rest after tall blocks.
+        Large scores must have the same bits in all passes, whose tasks and blocks differ. So what counts is the most
+        queries that any pass may compute together. The exception are low blocks of a layout, which are faster by dot
+        products although a task may join them; see `cqs.backward.large_scores`.
         """
-        mask, n_rows = self.region.mask, self.region.n_rows
-        may_differ = self.has_single_rows or min(mask.query_step, n_rows) > FEW_LANES
-        may_differ |= self.n_alike * n_rows > FEW_LANES and (may_have_unlike_rows(mask) or may_scatter(mask))
-        return self.n_alike * (n_rows if may_differ else 1)
+        mask, (n_queries, n_heads) = self.region.mask, self.region.extent or (self.region.n_rows, 1)
+        n_rows = n_queries
+        if mask.query_step and not (self.has_single_rows or may_scatter(mask)):
+            n_rows = min(mask.query_step, n_queries)
+        return n_rows if n_rows * max(n_heads, self.n_alike) <= FEW_LANES else 0, n_queries
 
     @property
     def is_sparse(self) -> bool:

@@ -364,7 +364,7 @@ class _Call:
             table.words, self.cut.variation.hidden_keys, self.starts, *self.changes,
             work.buffer("numba", (size,), out.dtype), block.lanes, block.keys, out.reshape(-1, T, E),
             lse.reshape(-1, T), rest.reshape(-1, T), table.begins, table.ends, round_.turn, self.cut.most_scores,
-            is_left, self.cut.variation.lanes_a_row, self.cut.pieces,
+            is_left, self.cut.variation.summing, self.cut.pieces,
         )  # fmt: skip
 
     def _attend_carefully(
