@@ -45,13 +45,16 @@ def _aligned(part: Partial) -> Partial:
 
 
 def _merge_entries(merge: Callable[..., None], total: Partial, part: Partial, runs: Integers) -> None:
-    """Call a compiled function for each batch entry."""
+    """Call a compiled function along the longest axis of batch and heads, for each index into the others."""
     arrays = total.out, total.lse, total.rest, part.out, part.lse, part.rest
     if total.out.ndim == 3:
         merge(*arrays, runs)
         return
-    for batch in np.ndindex(*total.out.shape[:-3]):
-        merge(*(array[batch] for array in arrays), runs)
+    lead = total.out.shape[:-2]
+    longest = lead.index(max(lead))
+    for others in np.ndindex(*lead[:longest], *lead[longest + 1 :]):
+        index = *others[:longest], slice(None), *others[longest:]
+        merge(*(array[index] for array in arrays), runs)
 
 
 def _dtype_of_all(partials: Sequence[Partial]) -> str | None:
