@@ -1,4 +1,7 @@
-"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials; and sums with their errors."""
+"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials; and sums with their errors.
+
+The errors that are stated hold with fused multiply-add. Without it, exponentials are off by up to 1.2 ulp.
+"""
 
 from llvmlite import ir
 from numba.core import cgutils
