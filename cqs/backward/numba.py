@@ -16,7 +16,7 @@ from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.threads import advance, compute_threads, most_borrowed, raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.backward.heads import differentiate_heads, rows_of_head
-from cqs.backward.items import BLOCKS, items_of, place_of
+from cqs.backward.items import BLOCKS, items_of, place_of, sums_in_reach
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.backward.shared_tables import SharedTables
 from cqs.backward.units import MOST_SUMMED, Part, Sharing, in_turns, whole_heads
@@ -254,7 +254,7 @@ class Call:
 
     def _run_steps(self, part: Part, heads: Integers, steps: Iterable[Tables], work: Workspace) -> Integers:
         """Compute some heads of a part, step by step. Return those whose gradients are not finite."""
-        is_fit, bias_sums = np.ones(len(heads), bool), self._bias_sums(work)
+        is_fit, (bias_sums, reached) = np.ones(len(heads), bool), self._bias_sums(part, work)
         for n, (step, is_last) in enumerate(_with_last(steps)):
             adds = is_last and (part.turn is None or part.turn.has_come)
             self.loop(items_of(heads, len(step.blocks)), step, work, bias_sums, (n == 0, adds), is_fit=is_fit)
@@ -263,7 +263,7 @@ class Call:
                 self.loop(items_of(heads, 0), step, work, bias_sums, (False, True), is_fit=is_fit)  # only adds
         if self.bias_sums is not None and bias_sums is not None:
             assert len(heads) == 1
-            self._keep_bias_sums(part, bias_sums, bool(is_fit[0]))
+            self._keep_bias_sums(part, bias_sums, reached, bool(is_fit[0]))
         return heads[~is_fit]
 
     def loop(
@@ -305,20 +305,23 @@ class Call:
             advance(int(items[:, 3] @ table.n_rows(items[:, BLOCKS])))
         return is_fit
 
-    def _bias_sums(self, work: Workspace) -> Array | None:
-        """Return where a part adds up score gradients: in its own rows, or in a buffer if all rows share one."""
+    def _bias_sums(self, part: Part, work: Workspace) -> tuple[Array | None, list[slice]]:
+        """Return where a part adds up score gradients: its own rows, or some columns of a buffer if rows share one."""
         sums = self.bias_sums
         if sums is None or sums.shape[0] > 1:
-            return sums
-        buffer = work.buffer("bias", sums.shape, sums.dtype)
-        buffer.fill(0)
-        return buffer
+            return sums, []
+        buffer, rows = work.buffer("bias", sums.shape, sums.dtype), range(part.blocks[0].start, part.blocks[-1].stop)
+        reached = sums_in_reach(self.variation.region, rows, sums.size)
+        for columns in reached:
+            buffer[:, columns] = 0
+        return buffer, reached
 
-    def _keep_bias_sums(self, part: Part, sums: Array, is_fit: bool) -> None:
+    def _keep_bias_sums(self, part: Part, sums: Array, reached: list[slice], is_fit: bool) -> None:
         """Add the score gradients of a part to the total, or discard them if array code will compute the part."""
         assert self.bias_sums is not None
         if sums is not self.bias_sums:
-            self.bias_sums[...] += sums if is_fit else 0
+            for columns in reached if is_fit else ():
+                self.bias_sums[:, columns] += sums[:, columns]
         elif not is_fit:
             for rows in part.blocks:
                 sums[rows.start : rows.stop, :] = 0
