@@ -8,15 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
+from cqs.errors import ShapeError
 from cqs.functions.few_shapes import in_few_shapes
 from cqs.masks import Documents, Predicate
 from cqs.testing import assert_exact
 
 
 @given(n=st.integers(0, 600), m=st.integers(0, 1500))
-def test_pieces_give_the_answers_of_the_block_though_a_function_changes_its_arguments(n: int, m: int) -> None:
+def test_padding_gives_the_answers_of_the_block_though_a_function_changes_its_arguments(n: int, m: int) -> None:
     def function(scores: np.ndarray, b: int, h: int, i: np.ndarray, j: np.ndarray) -> np.ndarray:
-        assert scores.size.bit_count() <= 1
+        assert not scores.size or all(size.bit_count() <= 2 for size in scores.shape)
         i += b
         j += h
         scores += i * j
@@ -47,3 +48,12 @@ def test_documents_of_new_lengths_bring_few_new_shapes(is_mask: bool) -> None:
     of_jax, of_numpy = (sum(shape[0] is xp for shape in shapes) for xp in (jnp, np))
     assert of_jax < of_numpy / 3
     assert_exact(out, q, k, v, **options_of(np, texts))
+
+
+def test_answers_may_broadcast_for_a_mask_and_are_checked_for_scores() -> None:
+    jnp, qkv = pytest.importorskip("jax.numpy"), np.random.default_rng(0).standard_normal((3, 2, 70, 4))
+    for rule in lambda i, j: j % 2 == 0, lambda i, j: i > 3:
+        mask = Predicate(lambda b, h, i, j, rule=rule: jnp.asarray(rule(i, j)))
+        assert_exact(cqs.attention(*qkv, mask=mask), *qkv, mask=rule(*np.indices((70, 70))))
+    with pytest.raises(ShapeError, match="score_mod"):
+        cqs.attention(*qkv, score_mod=lambda s, b, h, i, j: None if h else jnp.asarray(s))

@@ -10,6 +10,8 @@ from cqs.scores.table_parts import origin_of, part_for
 
 torch = pytest.importorskip("torch")
 
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
 from cqs.autograd import attention  # noqa: E402
 
 N, LONG = 600, 1 << 17
@@ -48,15 +50,29 @@ def test_gradients_are_those_of_the_formula(workers: int, name: str, monkeypatch
         bias[h, i, j] = of_pairs(table, h, i, j)
     plain = (q @ k.mT / 2 + bias).softmax(-1) @ v
     torch.testing.assert_close(*(torch.autograd.grad(x, table, dout)[0] for x in (out, plain)), rtol=0, atol=1e-11)
-    assert name in OTHERS or max(sizes) <= table.numel() / 8
+    assert name in OTHERS or torch.__version__ < "2.10" or max(sizes) <= table.numel() / 8
 
 
-def test_parts_of_a_16_bit_table_have_the_sums_of_the_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def in_a_checkpoint(x: Any, h: int, i: Any, j: Any) -> Any:
+    return checkpoint(lambda distance: x[h, distance].sin(), j - i, use_reentrant=False)
+
+
+def with_a_hook(x: Any, h: int, i: Any, j: Any) -> Any:
+    if (row := x[h]).requires_grad:
+        row.register_hook(torch.neg)
+    return row[j]
+
+
+@pytest.mark.parametrize(
+    ("term", "dtype"),
+    [(BY_PARTS["signed distances"][1], "bfloat16"), (in_a_checkpoint, "float"), (with_a_hook, "float")],
+)
+def test_sums_are_those_of_the_whole_table(term: Any, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
     torch.manual_seed(0)
-    (dout, *qkv), table = torch.randn(4, 2, 150, 4), torch.randn(2, LONG).bfloat16().requires_grad_()
+    (dout, *qkv), table = torch.randn(4, 2, 150, 4), torch.randn(2, LONG).to(getattr(torch, dtype)).requires_grad_()
 
     def gradient() -> Any:
-        return torch.autograd.grad(attention(*qkv, score_mod=lambda s, b, h, i, j: s + table[h, i - j]), table, dout)[0]
+        return torch.autograd.grad(attention(*qkv, score_mod=lambda s, b, *x: s + term(table, *x)), table, dout)[0]
 
     by_parts = gradient()
     monkeypatch.setattr("cqs.autograd.captured.part_for", lambda *_: None)

@@ -285,12 +285,18 @@ class _Replacing(TorchFunctionMode):
             found = rows[index]
             self._rows[id(found)] = table, (*before, *map(int, axes)), found
             return found
-        of_part = part_for(table, (*before, *axes))
+        of_part = None if rows._backward_hooks else part_for(table, (*before, *axes))
         return _with_wide_sums(torch.Tensor.__getitem__, list(of_part or (rows, index)), {})
 
 
 def _may_make_leaves() -> bool:
-    return torch.is_grad_enabled() and not torch._C._are_functorch_transforms_active()
+    """Whether `with_vjp` itself records operations. A checkpoint inside the function would repeat them without parts.
+
+    Older versions of PyTorch do not tell.
+    """
+    hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)(True)
+    is_own = hooks is not None and hooks[0] is torch.Tensor.detach
+    return is_own and torch.is_grad_enabled() and not torch._C._are_functorch_transforms_active()
 
 
 def _is_whole_number(index: Any) -> bool:

@@ -8,11 +8,11 @@ from cqs.backward.normalising import is_compiled, normalised, sensitive_rows
 from cqs.backward.worker import GradientWorker
 from cqs.engines import Engine
 from cqs.errors import BudgetError
+from cqs.kernels.extent import Extent
 from cqs.kernels.numba.kernel import uses_amx
 from cqs.kernels.recomputed_weights import coarse_rows, large_rows
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan
-from cqs.schedule.block_sizes import FEW_LANES
 from cqs.second_pass.lse_rounding import RowsOf, has_rows
 from cqs.types import Array
 
@@ -66,4 +66,4 @@ def corrected(
 
 def _has_low_blocks(problem: AttentionProblem) -> bool:
     """Whether a layout has blocks that one plan may compute by dot products, and another together with others."""
-    return 0 < problem.mask.query_step <= min(FEW_LANES, problem.n_queries - 1)
+    return 0 < Extent.of(problem).few_rows(problem.mask.query_step) < problem.n_queries

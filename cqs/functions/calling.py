@@ -18,7 +18,7 @@ class Calling(IntEnum):
     Attributes
     ----------
     FEW_SHAPES
-        For pieces of a block. Only for functions that return arrays of JAX; they are checked with `ARRAYS`.
+        For a block that is padded. Only for functions that return arrays of JAX.
     ARRAYS
         For a block, with the arguments as they are.
     TENSORS
@@ -29,12 +29,12 @@ class Calling(IntEnum):
         Like the two before, but for each pair alone, by `torch.vmap`.
     """
 
-    FEW_SHAPES = -1
-    ARRAYS = 0
-    TENSORS = 1
-    ONLY_TENSORS = 2
-    PAIRS = 3
-    PAIRS_OF_ONLY_TENSORS = 4
+    FEW_SHAPES = 0
+    ARRAYS = 1
+    TENSORS = 2
+    ONLY_TENSORS = 3
+    PAIRS = 4
+    PAIRS_OF_ONLY_TENSORS = 5
 
     @property
     def gives_tensors(self) -> bool:

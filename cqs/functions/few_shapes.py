@@ -4,38 +4,37 @@ Blocks have hundreds of shapes under documents, and a new one in each step of de
 """
 
 from collections.abc import Callable, Sequence
-from itertools import product
 from typing import Any
 
 import numpy as np
 
 __all__ = ["in_few_shapes"]
 
-_MOST_ROWS, _MOST_PAIRS = 256, 1 << 17  # of a piece
-
 
 def in_few_shapes(function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
-    """Call a function for pieces of a block whose sides are powers of 2, and join its answers.
+    """Call a function for a block whose last query and key are repeated up to round numbers. Cut its answer back.
 
-    The arguments are perhaps scores `(n, m)`, then `b`, `h`, queries `(n, 1)` and keys `(m,)`. Others are passed on.
+    The arguments are perhaps scores `(n, m)`, then `b`, `h`, queries `(n, 1)` and keys `(m,)`. Arguments and answers of
+    other shapes are passed on as they are.
     """
     *scores, b, h, queries, keys = arguments
     if queries.shape[1:] != (1,) or keys.ndim != 1 or not (queries.size and keys.size):
         return function(*arguments)
-    height = _power_up_to(min(len(queries), _MOST_ROWS))
-    width, answers = _power_up_to(min(len(keys), _MOST_PAIRS // height)), None
-    for rows, columns in product(_pieces(len(queries), height), _pieces(len(keys), width)):
-        of_piece = *(x[rows, columns].copy() for x in scores), b, h, queries[rows].copy(), keys[columns].copy()
-        answer = np.asarray(function(*of_piece))  # which may change its arguments
-        answers = np.empty((len(queries), len(keys)), answer.dtype) if answers is None else answers
-        answers[rows, columns] = answer
-    return answers
+    n, m = len(queries), len(keys)
+    rows, columns = (np.minimum(np.arange(_rounded_up(size)), size - 1) for size in (n, m))
+    if (len(rows), len(columns)) == (n, m):
+        return function(*arguments)
+    padded = (np.pad(x, ((0, len(rows) - n), (0, len(columns) - m)), "edge") for x in scores)
+    answer = function(*padded, b, h, queries[rows], keys[columns])
+    ndim = getattr(answer, "ndim", 0)
+    return np.asarray(answer)[(slice(n), slice(m))[-ndim:]] if ndim in (1, 2) else answer
 
 
-def _power_up_to(n: int) -> int:
-    return 1 << n.bit_length() - 1
+def _rounded_up(n: int) -> int:
+    """Return the next power of 2, or three times one.
 
-
-def _pieces(n: int, size: int) -> list[slice]:
-    """Return slices of one size that cover `range(n)`. The last two may overlap."""
-    return [slice(start, start + size) for start in (*range(0, n - size, size), n - size)]
+    >>> [_rounded_up(n) for n in (1, 3, 5, 64, 65, 97)]
+    [1, 3, 6, 64, 96, 128]
+    """
+    step = 1 << max(n.bit_length() - 2, 0)
+    return -(-n // step) * step

@@ -162,7 +162,7 @@ def checked_calling(
     has_vmap = may_be_of_pairs and "torch" in sys.modules
     check = partial(_check, name, function, answers, sizes, _with_gaps if needs_gaps else some_tokens)
     try:
-        check(max(calling, Calling.ARRAYS), has_vmap and (calling.gives_tensors or returns_tensors))
+        check(calling, has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
         if not has_vmap or "unhashable" in str(error):
             raise

@@ -15,6 +15,7 @@ import numpy as np
 from cqs.caching import BoundedCache, lazy_property
 from cqs.kernels.axes import Axes
 from cqs.kernels.change import Change
+from cqs.kernels.extent import Extent, n_alike
 from cqs.kernels.hidden import (
     Hidden,
     HiddenPart,
@@ -25,7 +26,6 @@ from cqs.kernels.hidden import (
     window_of,
 )
 from cqs.masks import Coverage, Mask, NoMask
-from cqs.masks.algebra import are_heads_alike
 from cqs.masks.runs import MOST_GAP, merged
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle
@@ -62,21 +62,21 @@ class Region(Axes):
         Pairs (run of queries, run of keys) that belong to another task.
     scores : Scores, optional
         Changes that are made to scores before the mask.
-    extent : (int, int), optional
-        Number of queries, and `n_alike`, of the whole problem. Kernels round scores alike in all of its regions.
+    extent : Extent, optional
+        That of the whole problem, if the region is only a part.
     """
 
     mask: Mask = field(default_factory=NoMask)
     foreign: frozenset[tuple[int, int]] = frozenset()
     scores: Scores | None = None
-    extent: tuple[int, int] | None = None
+    extent: Extent | None = None
 
     @classmethod
     def of(cls, bundle: Bundle, problem: AttentionProblem, scores: Scores | None) -> Self:
         """Return the region of a bundle's tiles."""
         queries = tuple(strip.query.tokens for strip in bundle.strips)
-        extent = problem.n_queries, _n_alike(problem.mask, problem.n_heads // max(problem.n_kv_heads, 1))
-        return cls(queries, tuple(group.tokens for group in bundle.keys), problem.mask, bundle.foreign, scores, extent)
+        keys = tuple(group.tokens for group in bundle.keys)
+        return cls(queries, keys, problem.mask, bundle.foreign, scores, Extent.of(problem))
 
     @classmethod
     def whole(cls, n_queries: int, n_keys: int, mask: Mask | None = None) -> Self:
@@ -110,7 +110,7 @@ class Region(Axes):
 
     def n_alike(self, shared: int) -> int:
         """Return `shared`, the query heads of a key head, if these are known to have the same mask; else 1."""
-        return _n_alike(self.mask, shared)
+        return n_alike(self.mask, shared)
 
     @property
     def has_head_scores(self) -> bool:
@@ -372,7 +372,3 @@ def _block_of(mask: Mask, queries: range, keys: range) -> Booleans:
     for hull in merged([*mask.may_reach(queries, keys)], len(keys)):
         seen[:, hull.start - keys.start : hull.stop - keys.start] = mask.block(queries, hull)
     return seen
-
-
-def _n_alike(mask: Mask, shared: int) -> int:
-    return shared if shared > 1 and are_heads_alike(mask, shared) else 1

@@ -101,7 +101,7 @@ def _with_term(total: Array | None, table: Array, place: tuple[Array, ...], grad
     return total
 
 
-def _leaves_of(new: Array) -> Iterator[Array]:
+def _leaves_in_graph(new: Array) -> Iterator[Array]:
     """Yield the leaves that a tensor was computed from, and that require gradients."""
     if new.is_leaf and new.requires_grad:
         yield new
@@ -140,7 +140,7 @@ def with_vjp(
     with torch.inference_mode(False), torch.enable_grad(), as_it_is:
         input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
         new = score_mod(input_scores.requires_grad_(), queries, keys)
-    used = [x for x in _leaves_of(new) if x is not input_scores]
+    used = [x for x in _leaves_in_graph(new) if x is not input_scores]
     if not {id(origin_of(x).table) for x in used} <= set(map(id, leaves)):
         raise OptionError.of("score_mod", *LOST)
 

@@ -1,7 +1,7 @@
 """Parts of large trained tensors that a `score_mod` indexes, such as a number for each token.
 
 For each block of scores, PyTorch would make a gradient of the whole tensor, nearly all of it zeros. So the part that a
-block reads becomes a leaf of its own, whose gradient is added in its place. The sums stay the same.
+block reads becomes a leaf of its own, whose gradient is added in its place.
 """
 
 from importlib import import_module
@@ -31,7 +31,8 @@ def origin_of(leaf: Array) -> Origin:
 def part_for(table: Array, index: tuple[Any, ...]) -> tuple[Array, tuple[Any, ...]] | None:
     """Return a small leaf and an index into it that give `table[index]`, or None if there are none."""
     torch: Any = import_module("torch")
-    if len(index) > table.ndim or not all(type(x) in (int, slice) or _has_integers(torch, x) for x in index):
+    is_known = len(index) <= table.ndim and all(type(x) in (int, slice) or _has_integers(torch, x) for x in index)
+    if not (is_known and any(getattr(x, "ndim", 0) for x in index)):  # others give views, whose strides may matter
         return None
     entries, within = zip(*(_along_axis(torch, x, n) for x, n in zip(index, table.shape, strict=False)), strict=True)
     if _COPY_COST * prod(map(len, entries)) > prod(table.shape[: len(index)]):

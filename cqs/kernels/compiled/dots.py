@@ -34,7 +34,7 @@ def part_of_block(n_rows, summing, depth):
 
     `summing` is that of a `cqs.kernels.numba.heads.Variation`.
     """
-    few_rows, n_queries = summing
+    n_queries, few_rows = summing
     return 0 if n_rows <= few_rows and depth % LANES == 0 else part_of_score(n_queries, depth)
 
 

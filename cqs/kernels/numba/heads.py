@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.caching import lazy_property
+from cqs.kernels.extent import Extent
 from cqs.kernels.numba.arrays import MaskArray, without_array
 from cqs.kernels.numba.layouts import Layouts
 from cqs.kernels.numba.masks import without_hidden_keys, without_idle_rules, without_random_pairs
@@ -25,7 +26,7 @@ from cqs.kernels.region import Region
 from cqs.masks import NoMask
 from cqs.masks.mask import MOST_PAIRS
 from cqs.masks.random_pairs import RandomPairs
-from cqs.schedule.block_sizes import FEW_LANES, LONGEST_VECTOR, SPAN_BYTES
+from cqs.schedule.block_sizes import LONGEST_VECTOR, SPAN_BYTES
 from cqs.schedule.call_shape import may_scatter
 from cqs.schedule.scratch import PAIR_BYTES
 from cqs.schedule.task import even_cuts
@@ -142,17 +143,10 @@ class Variation:
 
     @lazy_property
     def summing(self) -> tuple[int, int]:
-        """What decides the order in which a score is summed: the most rows of a block for dot products, and T.
-
-        Large scores must have the same bits in all passes, whose tasks and blocks differ. So what counts is the most
-        queries that any pass may compute together. The exception are low blocks of a layout, which are faster by dot
-        products although a task may join them; see `cqs.backward.large_scores`.
-        """
-        mask, (n_queries, n_heads) = self.region.mask, self.region.extent or (self.region.n_rows, 1)
-        n_rows = n_queries
-        if mask.query_step and not (self.has_single_rows or may_scatter(mask)):
-            n_rows = min(mask.query_step, n_queries)
-        return n_rows if n_rows * max(n_heads, self.n_alike) <= FEW_LANES else 0, n_queries
+        """The number of queries of the problem, and `Extent.few_rows`. They decide how a score is summed."""
+        mask, whole = self.region.mask, self.region.extent or Extent(self.region.n_rows, 1)
+        step = 0 if self.has_single_rows or may_scatter(mask) else mask.query_step
+        return whole.n_queries, whole._replace(n_heads=max(whole.n_heads, self.n_alike)).few_rows(step)
 
     @property
     def is_sparse(self) -> bool:
