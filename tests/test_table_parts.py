@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
+from cqs.engines import LocalEngine
 from cqs.masks import Sinks, SlidingWindow
 from cqs.scores.score_mod_gradients import CapturedSums
-from cqs.scores.table_parts import origin_of, part_for
+from cqs.scores.table_parts import Origin, TableSum, origin_of, part_for
 
 torch = pytest.importorskip("torch")
 
@@ -87,3 +88,35 @@ def test_a_part_has_only_the_keys_of_a_window_and_of_sinks() -> None:
     assert origin_of(part).table is table
     with pytest.raises(IndexError):
         part_for(table, (1, keys + 50_000))
+
+
+def test_a_head_lists_its_terms_until_a_sum_is_smaller() -> None:
+    table, ones = torch.zeros(64, 1000), torch.ones(1, 1000)
+    total, n_terms = TableSum(table), []
+    for h in range(20):
+        total.add(Origin(table, (torch.tensor([h % 10]),)), ones)
+        n_terms.append(len(list(total.terms())))
+    assert n_terms == [*range(1, 13), *[1] * 8]
+    assert total.summed()[:, 0].tolist() == [2] * 10 + [0] * 54
+
+
+def test_bits_do_not_depend_on_threads() -> None:
+    torch.manual_seed(0)
+    (dout, *qkv), table = torch.randn(4, 3, 4, 400, 4), torch.randn(2 * LONG, requires_grad=True)
+    options = {"score_mod": lambda s, b, h, i, j: s + table[i - j + b + h], "is_causal": True}
+    first, *others = (attention(*qkv, engine=LocalEngine(n), workers=1, **options) for n in (1, 2, 3))
+    (expected,) = torch.autograd.grad(first, table, dout)
+    assert all(torch.equal(expected, *torch.autograd.grad(out, table, dout)) for out in others)
+
+
+def test_hidden_pairs_that_overflow_take_few_calls() -> None:
+    torch.manual_seed(0)
+    (dout, *qkv), decay, calls = torch.randn(4, 1, N, 4), torch.tensor(0.2, requires_grad=True), []
+    functions = (
+        lambda s, b, h, i, j: calls.append(1) or s * decay ** (i - j),
+        lambda s, b, h, i, j: s * decay ** abs(i - j),
+    )
+    outputs = [attention(*qkv, is_causal=True, score_mod=function) for function in functions]
+    calls.clear()
+    torch.testing.assert_close(*(torch.autograd.grad(out, decay, dout) for out in outputs), rtol=1e-5, atol=0)
+    assert len(calls) < N / 5

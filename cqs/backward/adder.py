@@ -14,7 +14,7 @@ from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import HeadBlock, Plan
 from cqs.scores import Relative, numbers_of
-from cqs.scores.score_mod_gradients import added
+from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
 __all__ = ["GradientAdder"]
@@ -35,11 +35,14 @@ class GradientAdder:
         The bias, if its gradient is requested.
     into : Gradients, optional
         Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
+    captured : CapturedSums, optional
+        Sums for the tensors that a `score_mod` captures.
     """
 
     def __init__(
-        self, plan: Plan, like: Array, bias: Array | Relative | None = None, into: Gradients | None = None
-    ) -> None:
+        self, plan: Plan, like: Array, bias: Array | Relative | None = None, into: Gradients | None = None,
+        captured: CapturedSums | None = None,
+    ) -> None:  # fmt: skip
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
@@ -49,7 +52,7 @@ class GradientAdder:
         self._sums: Gradients | None = None  # of the block of heads that is being added
         self._bias, self._shape = numbers_of(bias), None if bias is None else BiasShape.of(bias, p)
         self._dbias: Array = None  # until the first result is added
-        self.captured: list[Array | None] = []  # gradients of tensors that a `score_mod` captures
+        self._captured = captured
         self._results = InOrder[GradientResult](plan)
 
     def add(self, result: GradientResult) -> None:
@@ -98,8 +101,8 @@ class GradientAdder:
             self._gradients = whole  # saves a pass, and the memory of a copy
         else:
             self._write(heads, whole)
-        if result.captured:
-            self.captured = added(self.captured, result.captured)
+        if self._captured is not None and result.captured is not None:
+            self._captured.add(result.captured)
         if self._shape is not None:
             self._sum_bias(self._shape, result)
 

@@ -259,7 +259,8 @@ def attention_backward(
                 )  # fmt: skip
 
         plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
-        adder = GradientAdder(plan, like, bias if is_asked else None, sums)
+        captured = None if scores is None else scores.captured
+        adder = GradientAdder(plan, like, bias if is_asked else None, sums, captured)
         report = stack.enter_context(reported)
         D, E = problem.width, problem.value_width
         report.start(plan, effort=(3 * D + 2 * E) / (D + E))  # five products, where attention has two
@@ -267,8 +268,8 @@ def attention_backward(
         run: Any = runner.run  # engines pass on whatever the worker returns
         run(plan, worker, counting(report, len(plan), adder.add))
         gradients = adder.result()
-        if scores is not None and scores.captured is not None:
-            scores.captured.keep(adder.captured)
+        if captured is not None:
+            captured.keep()
         return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
 
 

@@ -19,6 +19,7 @@ from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Task
 from cqs.scores import Scores
+from cqs.scores.score_mod_gradients import Terms
 from cqs.types import Array
 
 __all__ = ["GradientResult", "GradientWorker"]
@@ -43,8 +44,8 @@ class GradientResult:
         Contribution of each bundle to the gradient of the bias, if that is requested: `(*B, H, t, s)` or `(*h, t, s)`,
         with size 1 along the axes where the bias has size 1. For a `Relative` bias, one contribution of all bundles to
         the whole table, `(*B, H, 1, T + S - 1)` or `(*h, 1, T + S - 1)`.
-    captured : tuple of array or None
-        Contribution to the gradient of each tensor that a `score_mod` captures, None if it was not used.
+    captured : list or None
+        Contribution to the gradients of tensors that a `score_mod` captures; see `CapturedSums.take`.
     """
 
     task: Task
@@ -52,7 +53,7 @@ class GradientResult:
     keys: tuple[KeyChunk, ...]
     events: tuple[Event, ...] = ()
     bias: tuple[Array, ...] = ()
-    captured: tuple[Array | None, ...] = ()
+    captured: Terms | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -115,7 +116,7 @@ class GradientWorker:
             scores = None if self.scores is None else self.scores.of_task()
             for bundle in task.bundles:
                 self._add(task, bundle, [keys[group] for group in bundle.keys], scores, sums, threads, emit)
-        captured = () if scores is None or scores.captured is None else tuple(scores.captured.total())
+        captured = None if scores is None or scores.captured is None else scores.captured.take()
         return GradientResult(
             task, tuple(sums.queries), tuple(sums.keys.values()), tuple(events), tuple(sums.bias), captured
         )

@@ -1,8 +1,8 @@
 """Gradients through a `score_mod`, block by block: PyTorch finds them."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial, reduce
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -13,13 +13,15 @@ from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
-from cqs.scores.table_parts import Origin, origin_of
+from cqs.scores.table_parts import Origin, TableSum, origin_of
 from cqs.types import Array
 
-__all__ = ["CapturedSums", "added", "check_differentiable", "with_vjp"]
+__all__ = ["CapturedSums", "Terms", "check_differentiable", "with_vjp"]
 
 Terms = list[tuple[Origin, Array]]  # gradients of tensors that a function captures, or of parts of them
 VJP = Callable[[Array], tuple[Array, Terms]]  # gradient of the new scores -> that of the scores, and terms
+
+_STRIP = 16  # rows
 
 
 def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> None:
@@ -59,46 +61,45 @@ class CapturedSums:
     leaves : tuple of tensor
         The tensors.
     of_heads : dict
-        Gradients so far, for each index into `(*B, H)`, and at `()` those that `gather` has added up. None stands for a
-        tensor that was not used.
+        Gradients so far by the `id` of each tensor: for each index into `(*B, H)`, and at `()` those that `gather` has
+        added up.
     head : tuple of int
         Index of the head that `add` adds to, which is the first of a stack.
     """
 
     leaves: tuple[Array, ...]
-    of_heads: dict[tuple[int, ...], list[Array | None]] = field(default_factory=dict)
+    of_heads: dict[tuple[int, ...], dict[int, TableSum]] = field(default_factory=dict)
     head: tuple[int, ...] = ()
 
     def add(self, terms: Terms) -> None:
-        """Add the gradients of a block of scores."""
-        sums = self.of_heads[self.head] = self.of_heads.get(self.head) or [None for _ in self.leaves]
-        for (table, place), gradient in terms:
-            n = [id(x) for x in self.leaves].index(id(table))
-            sums[n] = _with_term(sums[n], table, place, gradient)
+        """Add the gradients of a block of scores, or of a task."""
+        self._add_to(self.head, terms)
 
-    def keep(self, gradients: Sequence[Array | None]) -> None:
-        """Keep the gradients of the whole call as those of the tensors; zeros if no pair has added any."""
-        for leaf, gradient in zip(self.leaves, gradients or [x.new_zeros(x.shape) for x in self.leaves], strict=True):
-            leaf.grad = None if gradient is None else gradient.to(leaf.dtype)
+    def _add_to(self, head: tuple[int, ...], terms: Terms) -> None:
+        if head not in self.of_heads:
+            self.of_heads[head] = {id(leaf): TableSum(leaf) for leaf in self.leaves}
+        for origin, gradient in terms:
+            self.of_heads[head][id(origin.table)].add(origin, gradient)
+
+    def _taken(self, head: tuple[int, ...]) -> Terms:
+        return [term for total in self.of_heads.pop(head).values() for term in total.terms()]
 
     def gather(self) -> None:
-        """Add up the sums of all heads so far, to free their memory. No thread may add meanwhile."""
-        total = self.total()
-        self.of_heads.clear()
-        self.of_heads[()] = total
+        """Add up the sums of all heads so far, in their order, to free their memory. No thread may add meanwhile."""
+        for head in sorted(self.of_heads.keys() - {()}):
+            self._add_to((), self._taken(head))
 
-    def total(self) -> list[Array | None]:
-        """Return the sums over all heads, in the order of their indices."""
-        return reduce(added, filter(None, (self.of_heads[head] for head in sorted(self.of_heads))), [])
+    def take(self) -> Terms | None:
+        """Remove and return the sums over all heads; None if no block has been added."""
+        self.gather()
+        return self._taken(()) if self.of_heads else None
 
-
-def _with_term(total: Array | None, table: Array, place: tuple[Array, ...], gradient: Array) -> Array:
-    """Add a gradient to the sum for a table, in place if it is that of a part. The sum shares no memory with it."""
-    if not place:
-        return gradient.clone() if total is None else _sum(total, gradient)
-    total = gradient.new_zeros(table.shape) if total is None else total.to_dense()
-    total[place] += gradient
-    return total
+    def keep(self) -> None:
+        """Keep the sums of the whole call as the gradients of the tensors; zeros if no block has been added."""
+        sums = self.of_heads.pop((), None)
+        for leaf in self.leaves:
+            gradient = leaf.new_zeros(leaf.shape) if sums is None else sums[id(leaf)].summed()
+            leaf.grad = None if gradient is None else gradient.to(leaf.dtype)
 
 
 def _leaves_in_graph(new: Array) -> Iterator[Array]:
@@ -114,16 +115,6 @@ def _leaves_in_graph(new: Array) -> Iterator[Array]:
         if (leaf := getattr(node, "variable", None)) is not None:
             yield leaf
         pending += (parent for parent, _ in node.next_functions)
-
-
-def added(sums: Sequence[Array | None], gradients: Sequence[Array | None]) -> list[Array | None]:
-    """Add gradients, each of which may be None. Empty `sums` count as 0."""
-    pairs = zip(sums or [None] * len(gradients), gradients, strict=True)
-    return [b if a is None else a if b is None else _sum(a, b) for a, b in pairs]
-
-
-def _sum(a: Array, b: Array) -> Array:
-    return b + a if a.is_sparse and not b.is_sparse else a + b  # PyTorch refuses the other order
 
 
 def with_vjp(
@@ -164,14 +155,14 @@ def with_vjp(
 def _of_seen_pairs(
     score_mod: Callable[..., Array], scores: Array, q_idx: Array, k_idx: Array, leaves: tuple[Array, ...], dnew: Array
 ) -> Terms:
-    """Return the gradients of captured tensors, from the pairs where `dnew` is not 0. Takes a call for each row.
+    """Return the gradients of captured tensors, from the pairs where `dnew` is not 0.
 
     A function need not be defined for hidden pairs, such as `log(1 + i - j)` under a causal mask. PyTorch would add
-    0 times NaN for these.
+    0 times NaN for these. Strips of rows are enough if only distant pairs overflow; else each row takes a call.
     """
-    sums = CapturedSums(leaves)
-    for i, is_seen in enumerate(dnew != 0):
-        if is_seen.any():
-            _, vjp = with_vjp(score_mod, scores[i : i + 1, is_seen], q_idx[i : i + 1], k_idx[is_seen], leaves)
-            sums.add(vjp(dnew[i : i + 1, is_seen])[1])
-    return [(Origin(leaf), x) for leaf, x in zip(leaves, sums.total(), strict=False) if x is not None]
+    sums, step = CapturedSums(leaves), _STRIP if len(dnew) > _STRIP else 1
+    for rows in (slice(first, first + step) for first in range(0, len(dnew), step)):
+        if (is_seen := dnew[rows].any(dim=0)).any():
+            _, vjp = with_vjp(score_mod, scores[rows, is_seen], q_idx[rows], k_idx[is_seen], leaves)
+            sums.add(vjp(dnew[rows, is_seen])[1])
+    return sums.take() or []

@@ -4,16 +4,18 @@ For each block of scores, PyTorch would make a gradient of the whole tensor, nea
 block reads becomes a leaf of its own, whose gradient is added in its place.
 """
 
+from collections.abc import Iterator
 from importlib import import_module
 from math import prod
 from typing import Any, NamedTuple
 
 from cqs.types import Array
 
-__all__ = ["LEAST_TABLE", "Origin", "origin_of", "part_for"]
+__all__ = ["LEAST_TABLE", "Origin", "TableSum", "origin_of", "part_for"]
 
 LEAST_TABLE = 1 << 18  # numbers whose gradient takes longer than finding a part
 _COPY_COST, _SORT_COST = 8, 16  # of a number of a part, and of an index, in numbers of a gradient
+_HELD_COST, _TERM_COST = 4, 1024  # memory of a number of a term with its index, and of the term, in the same unit
 
 
 class Origin(NamedTuple):
@@ -21,6 +23,46 @@ class Origin(NamedTuple):
 
     table: Array
     place: tuple[Array, ...] = ()
+
+
+class TableSum:
+    """The gradient of a trained tensor. Terms of parts are only listed while that takes less memory than a sum."""
+
+    def __init__(self, table: Array) -> None:
+        self._table, self._room = table, table.numel()
+        self._whole: Array | None = None
+        self._listed: list[tuple[Origin, Array]] = []
+
+    def add(self, origin: Origin, gradient: Array) -> None:
+        """Add the gradient of the table, or of a part. It is never written to."""
+        self._listed.append((origin, gradient))
+        self._room -= _HELD_COST * gradient.numel() + _TERM_COST
+        if self._room < 0:
+            self.summed()
+
+    def terms(self) -> Iterator[tuple[Origin, Array]]:
+        """Yield what another sum has to add."""
+        if self._whole is not None:
+            yield Origin(self._table), self._whole
+        yield from self._listed
+
+    def summed(self) -> Array | None:
+        """Return the sum; None if there is no term. It is sparse if all of them are."""
+        with import_module("torch").inference_mode(False):  # so that any thread may write to the sum
+            for origin, gradient in self._listed:
+                self._whole = self._with(origin.place, gradient)
+        self._listed.clear()
+        return self._whole
+
+    def _with(self, place: tuple[Array, ...], gradient: Array) -> Array:
+        if self._whole is None and not place:
+            return gradient.clone()
+        total = gradient.new_zeros(self._table.shape) if self._whole is None else self._whole
+        total = total if gradient.is_sparse else total.to_dense()
+        if not place:
+            return total.add_(gradient)
+        total[place] += gradient
+        return total
 
 
 def origin_of(leaf: Array) -> Origin:
