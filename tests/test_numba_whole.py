@@ -18,7 +18,7 @@ N, MANY = 16384, 10**6
 def of_a_task(mask: Mask, workers: int, index: int) -> tuple[Region, list[int], list[range]]:
     """Return the region of a task's first kernel call, the sizes of its chunks, and its blocks."""
     plan = cqs.plan(*[(1, N, 64)] * 3, workers=workers, mask=mask)
-    region = Region.of(plan.task(index).bundles[0], plan.problem.mask, None)
+    region = Region.of(plan.task(index).bundles[0], plan.problem, None)
     return region, list(map(len, region.keys)), row_blocks(region, 96, 96)
 
 
