@@ -1,9 +1,11 @@
 """Functions that are written for JAX see few shapes, since it compiles each operation for each of them."""
 
+from tracemalloc import get_traced_memory
 from typing import Any
 
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -57,3 +59,15 @@ def test_answers_may_broadcast_for_a_mask_and_are_checked_for_scores() -> None:
         assert_exact(cqs.attention(*qkv, mask=mask), *qkv, mask=rule(*np.indices((70, 70))))
     with pytest.raises(ShapeError, match="score_mod"):
         cqs.attention(*qkv, score_mod=lambda s, b, h, i, j: None if h else jnp.asarray(s))
+    with pytest.raises(ShapeError, match="mask"):
+        cqs.attention(*qkv, mask=Predicate(lambda b, h, i, j: jnp.ones(500 if h else len(j), bool)))
+
+
+@pytest.mark.parametrize("n", [193, 258, 315])
+def test_padding_stays_within_a_budget(n: int) -> None:
+    jnp, x, memory = pytest.importorskip("jax.numpy"), np.ones((1, n, 8), np.float32), 3 << 20
+    options = {"memory": memory, "score_mod": lambda s, b, h, i, j: jnp.asarray(s) + (i - j) * 0.01}
+    cqs.attention(x, x, x, **options)  # JAX compiles
+    with traced():
+        cqs.attention(x, x, x, **options)
+        assert get_traced_memory()[1] <= memory
