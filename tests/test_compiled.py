@@ -17,7 +17,7 @@ from numba import int64, njit, void
 from cqs.kernels.compiled import reading, scores, tiles
 from cqs.kernels.compiled.functions import LIFT, log1p
 from cqs.kernels.compiled.products import multiply, multiply_ahead
-from cqs.kernels.compiled.vectors import HAS_FMA, LANES, VECTOR_BYTES, load, store
+from cqs.kernels.compiled.vectors import LANES, VECTOR_BYTES, load, store
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.scores import Change
@@ -45,7 +45,6 @@ def weigh(
     return tile[:, :n].astype(np.float64) / LIFTED, lanes[0, :n], *(lanes[1:, :n].astype(np.float64) / LIFTED)
 
 
-@pytest.mark.xfail(not HAS_FMA, reason="polynomials have errors of 1.2 ulp without fused multiply-add")
 @pytest.mark.parametrize("factor", [1, np.log2(np.e)])
 def test_weights_are_exact_to_a_unit_in_the_last_place_down_to_the_smallest_number(factor: float) -> None:
     scores = -np.concatenate([np.linspace(0, 160, 1_000_000), np.geomspace(1e-40, 160, 10_000)]).astype(np.float32)

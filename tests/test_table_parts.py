@@ -46,7 +46,8 @@ def test_gradients_are_those_of_the_formula(workers: int, name: str, monkeypatch
     out = attention(q, k, v, mask=mask, workers=workers, score_mod=lambda s, b, *rest: s + term(table, *rest))
 
     i, j = torch.from_numpy(mask.block(range(N), range(N))).nonzero().T
-    bias, of_pairs = torch.full((2, N, N), -torch.inf).double(), torch.vmap(term, (None, None, 0, 0))
+    bias = torch.full((2, N, N), -torch.inf).double()
+    of_pairs = BY_PARTS["points"][1] if name == "one pair at a time" else term
     for h in torch.arange(2):
         bias[h, i, j] = of_pairs(table, h, i, j)
     plain = (q @ k.mT / 2 + bias).softmax(-1) @ v

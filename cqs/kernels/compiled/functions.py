@@ -1,7 +1,4 @@
-"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials; and sums with their errors.
-
-The errors that are stated hold with fused multiply-add. Without it, exponentials are off by up to 1.2 ulp.
-"""
+"""Exponentials, logarithms and hyperbolic tangents of vectors, by polynomials; and sums with their errors."""
 
 from llvmlite import ir
 from numba.core import cgutils
@@ -9,7 +6,7 @@ from numba.extending import intrinsic
 
 from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
-from .vectors import HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
+from .vectors import HAS_FMA, HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
 
 __all__ = ["LIFT", "UNDERFLOW", "exp", "lifted_exp", "log1p", "tanh", "tanh_and_slope", "two_sum", "weight_of"]
 
@@ -36,14 +33,22 @@ def _polynomial(of_float32, of_float64, factor=1.0):
         def generate(_, builder, __, args):
             coefficients = of_float64 if IS_DOUBLE else of_float32
             total, *others = (ir.Constant(VECTOR, [x * factor] * LANES) for x in coefficients)
-            for coefficient in others:
+            for coefficient in others if HAS_FMA else others[:-2]:
                 total = builder.fmul(total, args[0], flags=("contract",))
                 total = builder.fadd(total, coefficient, flags=("contract",))
-            return total
+            return total if HAS_FMA else _generate_last_terms(builder, args[0], total, *others[-2:])
 
         return VECTOR_TYPE(VECTOR_TYPE), generate
 
     return evaluate
+
+
+def _generate_last_terms(builder, x, a, b, c):
+    """Generate a x^2 + b x + c for |b x| < |c|. Without fused multiply-add, Horner's rule is off by 1.2 ulp."""
+    linear, quadratic = builder.fmul(b, x), builder.fmul(builder.fmul(a, x), x)
+    total = builder.fadd(c, linear)
+    lost = builder.fadd(builder.fsub(c, total), linear)
+    return builder.fadd(total, builder.fadd(lost, quadratic))
 
 
 @intrinsic
