@@ -142,6 +142,16 @@ def test_numbers_that_amx_takes_for_zero_are_multiplied_by_vectors(
 
 
 @pytest.mark.usefixtures("_by")
+@pytest.mark.parametrize("size", [0, 1e-36, 1e-41])
+def test_tiny_values_are_exact_if_a_block_takes_several_steps(size: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(numba, "MOST_WORK", 1 << 22)
+    if size == 0:
+        monkeypatch.delattr(numba.numpy_threads.Call, "run")
+    q, k, v = np.random.default_rng(2).standard_normal((3, 1, 400, 64), np.float32)
+    assert_exact(cqs.attention(q, k, v * size, kernel="numba", workers=1), q, k, v * size)
+
+
+@pytest.mark.usefixtures("_by")
 def test_what_is_not_finite_stays_where_it_belongs() -> None:
     q, k, v = np.random.default_rng(3).standard_normal((3, 2, 300, 64), np.float32)
     v[0, 250, 3], k[1, 299, 0] = np.inf, np.nan

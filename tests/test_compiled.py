@@ -208,7 +208,8 @@ def test_numbers_of_any_type_and_place_are_read(dtype: str, strides: int) -> Non
     bits = np.arange(1 << 16, dtype=np.uint16)
     numbers = bits.view(getattr(ml_dtypes, dtype, dtype)) if dtype != "float32" else bits.astype(np.float32)
     rows = np.repeat(numbers, 2).reshape(1, 1 << 10, 128)[:, :, ::strides]
-    width = rows.shape[-1]
+    with np.errstate(invalid="ignore"):  # ARM reports signalling NaNs
+        expected, width = rows[0].astype(np.float32), rows.shape[-1]
     _, values = reading.locate(places([rows, rows], KINDS[dtype])[:, None], 0, 0, 0, 0, 1 << 10)
     in_place = {reading.COPIED: False, reading.IN_PLACE: dtype == "float32", reading.HALVES_IN_PLACE: True}
     for access, room_width in product(in_place, (width, width + 1)):
@@ -219,7 +220,7 @@ def test_numbers_of_any_type_and_place_are_read(dtype: str, strides: int) -> Non
             assert found == (rows.ctypes.data, rows.strides[1], KINDS[dtype])
             continue
         assert found == (target.ctypes.data, target.strides[0], FLOAT32)
-        np.testing.assert_array_equal(target[:, :width], rows[0].astype(np.float32))
+        np.testing.assert_array_equal(target[:, :width], expected)
         np.testing.assert_array_equal(target[:, width:room_width], 0)
         np.testing.assert_array_equal(target[:, room_width:], 7)
 

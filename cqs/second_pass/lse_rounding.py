@@ -116,7 +116,8 @@ def rounding_errors(
     again, rest = computed(score_mod, sink_logits)
     with plain_arithmetic():
         rest = (again - lse) + rest  # another plan may round a near tie the other way
-        return xp.where(coarse & (lse + _NEARLY * rest == lse), rest, xp.zeros_like(rest))
+        is_same = (again == lse) | (lse + _NEARLY * rest == lse)
+    return xp.where(coarse & is_same, rest, xp.zeros_like(rest))
 
 
 def _shifted(score_mod: Callable[..., Array] | None, shift: Array) -> Callable[..., Array]:
