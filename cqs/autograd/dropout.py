@@ -42,7 +42,7 @@ def by_two_calls(
     kept = 1 - probability
     if x.seed is None:  # a tensor, of which `torch.vmap` may draw one for each entry
         x = x._replace(seed=torch.randint(2**62, (), device="cpu"))
-    ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # results that are all 0 would be computed again, with more care
+    ones = x.v.new_ones(()).expand(*x.v.shape[:-1], 1)  # with AMX, results that are all 0 would be computed again
     out, of_kept, rest_of_kept = attend_to(Dropout(probability, True), x._replace(sink_logits=None))
     _, of_dropped, rest_of_dropped = attend_to(Dropout(probability, False), x._replace(v=ones))
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
