@@ -16,7 +16,7 @@ from cpu import describe_machine, interleaved, save
 
 import cqs
 from cqs.autograd import attention
-from cqs.masks import Documents, SlidingWindow
+from cqs.masks import Documents, Ranges, SlidingWindow
 from cqs.scores import Relative
 
 Calls = dict[str, Callable[[], object]]
@@ -60,6 +60,13 @@ def by_distance() -> Calls:
     return {"trained": partial(backward, return_dbias=True), "constant": backward}
 
 
+def shuffled_ranges() -> Calls:
+    """Return calls in which each query sees 128 keys somewhere."""
+    x, starts = RNG.standard_normal((2, 1 << 15, 64), np.float32), RNG.permutation(1 << 15)
+    orders = {"shuffled": starts, "sorted": np.sort(starts)}
+    return {name: partial(cqs.attention, x, x, x, mask=Ranges(first, first + 128)) for name, first in orders.items()}
+
+
 CASES = {
     "rare events": rare_events,
     "a gate for each token": lambda: with_table(
@@ -72,6 +79,7 @@ CASES = {
         (4, 2048), torch.full((4,), 0.5), lambda x, s, b, h, i, j: s * x[h] ** (i - j)
     ),
     "a bias by distance": by_distance,
+    "ranges in any order": shuffled_ranges,
     "JAX, new lengths": partial(with_jax, are_new=True),
     "JAX, equal lengths": partial(with_jax, are_new=False),
 }

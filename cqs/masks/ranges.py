@@ -25,6 +25,8 @@ __all__ = ["Ranges"]
 _FEW_KEYS = 32  # that are compared in less time and memory than the runs of a row take
 _ROWS_A_KEY = 8  # of a gap that is closed; plans ask about many rows, and have no use for thousands of runs
 _AT_ONCE = 1 << 13  # ranges that are looked at together, in less memory than any budget has
+_MANY_QUERIES = 1024  # fewer are likely to be a step of decoding; see `cqs.masks.packed_caches`
+_LEAP = 16  # times the mean step of sorted starts
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,6 +62,7 @@ class Ranges(Deferrable):
     stops: npt.NDArray[Any] | int
     _head_step: int = field(init=False, repr=False)
     longest: int = field(init=False, repr=False)  # of all ranges that were given
+    is_shuffled: bool = field(init=False, repr=False)  # whether most of them are far from that of the query before
 
     __reduce__ = reduce_compactly
 
@@ -73,14 +76,15 @@ class Ranges(Deferrable):
             raise ShapeError.of("stops", rule, f"shape {stops.shape}", remedy) from None
         for x in bounds:  # not views of one array, which `torch.compile` 2.10 cannot take if it is read-only
             x.flags.writeable = False
-        longest = int((stops - starts).max(initial=0))
-        self._set(bounds[0], bounds[1], gcd(*(repeats_along(x, -2) for x in bounds)), longest)
+        head_step, longest = gcd(*(repeats_along(x, -2) for x in bounds)), int((stops - starts).max(initial=0))
+        self._set(bounds[0], bounds[1], head_step, longest, _are_shuffled(starts))
 
-    def _set(self, starts: Integers, stops: Integers, head_step: int, longest: int) -> None:
+    def _set(self, starts: Integers, stops: Integers, head_step: int, longest: int, is_shuffled: bool) -> None:
         object.__setattr__(self, "starts", starts)
         object.__setattr__(self, "stops", stops)
         object.__setattr__(self, "_head_step", head_step)
         object.__setattr__(self, "longest", longest)
+        object.__setattr__(self, "is_shuffled", is_shuffled)
 
     @property
     def _bounds(self) -> tuple[Integers, Integers]:
@@ -128,7 +132,7 @@ class Ranges(Deferrable):
     def _with(self, starts: Integers, stops: Integers) -> "Ranges":
         """Return a mask with other views of the arrays."""
         mask = object.__new__(Ranges)
-        mask._set(starts, stops, self._head_step, self.longest)
+        mask._set(starts, stops, self._head_step, self.longest, self.is_shuffled)
         return mask
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
@@ -175,6 +179,18 @@ class Ranges(Deferrable):
 
     def __repr__(self) -> str:
         return f"Ranges(<of shape {self._bounds[0].shape}>)"
+
+
+def _are_shuffled(starts: Integers) -> bool:
+    """Whether there are many queries, and three in four start much farther from the one before than sorted ones would.
+
+    >>> _are_shuffled(np.arange(5000)), _are_shuffled(np.arange(5000) * 777 % 5000)
+    (False, True)
+    """
+    if starts.shape[-1] < _MANY_QUERIES or not starts.size:
+        return False
+    leap = max(_LEAP * int(np.ptp(starts)) // starts.shape[-1], MOST_GAP)
+    return bool(4 * np.count_nonzero(abs(np.diff(starts)) > leap) > 3 * starts.size)
 
 
 def _positions(name: str, values: Any) -> Integers:

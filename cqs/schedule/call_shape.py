@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from cqs.masks import Dense, Mask
+from cqs.masks import Dense, Mask, Ranges
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
 from cqs.masks.global_queries import most_global
@@ -42,8 +42,17 @@ def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
 
 
 def may_scatter(mask: Mask) -> bool:
-    """Whether arrays give each query several spans, as in a graph. The compiled kernel may then take single rows."""
-    return bool(mask.arrays and _has_places(rules := outline_of(mask)) and rules.most_spans > 1)
+    """Whether arrays give each query several spans, as in a graph, or one that is far from those of its neighbours.
+
+    The compiled kernel may then take single rows.
+    """
+    if not mask.arrays or not (rules := outline_of(mask)).most_spans:
+        return False
+    return _has_places(rules) if rules.most_spans > 1 else _is_shuffled(rules)
+
+
+def _is_shuffled(mask: Mask) -> bool:
+    return mask.is_shuffled if type(mask) is Ranges else any(map(_is_shuffled, operands_of(mask)))
 
 
 def _has_places(mask: Mask) -> bool:

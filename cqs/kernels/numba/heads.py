@@ -14,6 +14,7 @@ import numpy as np
 from cqs.caching import lazy_property
 from cqs.kernels.extent import Extent
 from cqs.kernels.numba.arrays import MaskArray, without_array
+from cqs.kernels.numba.heights import are_ranges_apart
 from cqs.kernels.numba.layouts import Layouts
 from cqs.kernels.numba.masks import without_hidden_keys, without_idle_rules, without_random_pairs
 from cqs.kernels.numba.pairs import bytes_of_pairs, table_of_pairs
@@ -179,6 +180,8 @@ class Variation:
         """Return how many of `masks` can be analysed together within the limits of `tables`; 0 if none can."""
         region = self.tabled
         if not tables.takes_all_keys or region.n_columns == 0:
+            return 0
+        if may_scatter(region.mask) and are_ranges_apart(replace(region, mask=region.mask.at(self.masks[0]))):
             return 0
         if region.mask.has_spans:
             return tables.most_bytes // (SPAN_BYTES * len(region.keys) * region.n_rows)

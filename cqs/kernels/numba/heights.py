@@ -10,7 +10,7 @@ from cqs.masks.algebra import cases_of
 from cqs.schedule.block_sizes import BACKWARD_LANES, LEAST_STEP, LONGEST_VECTOR
 from cqs.schedule.call_shape import may_scatter
 
-__all__ = ["least_rows", "most_rows"]
+__all__ = ["are_ranges_apart", "least_rows", "most_rows"]
 
 _LEAST_STEP_OF_UNIONS = 4  # fewer rows compute the many keys that `| Causal()` shows more slowly than they save
 _COST_ALONE = 8  # of a pair of a single row, in pairs of a full block
@@ -40,12 +40,17 @@ def most_rows(region: Region, n_rows: int, most_bytes: int) -> int:
     """Return the most rows of a masked block: `n_rows`, unless spans are scattered, or too many for `most_bytes`."""
     cases = layered_cases(region)
     if cases is None:
-        return n_rows
+        return 1 if are_ranges_apart(region) else n_rows
     n_fitting = most_bytes // (_LAYER_BYTES * n_layers(cases))
     # samples are as high as real blocks, which see more scattered keys the more rows they have
     if may_scatter(region.mask) and _spans_share_little(region, min(max(n_fitting, 2), BACKWARD_LANES)):
         return 1
     return min(n_fitting, n_rows) if n_layers(cases) > FEW_LAYERS and n_fitting >= LONGEST_VECTOR else n_rows
+
+
+def are_ranges_apart(region: Region) -> bool:
+    """Whether each row sees one span, which is so far from those of its neighbours that it is faster alone."""
+    return region.mask.most_spans == 1 and may_scatter(region.mask) and _spans_share_little(region, BACKWARD_LANES)
 
 
 def _rows_share_little(region: Region) -> bool:
