@@ -143,3 +143,21 @@ def test_the_path_of_an_output_need_not_be_a_place_for_scratch_files() -> None:
 def test_a_tensor_with_one_element_says_where_the_only_bin_begins() -> None:
     rows = pytest.importorskip("torch").tensor([0])
     np.testing.assert_array_equal(cqs.attention_map(X, X, rows=rows), cqs.attention_map(X, X, rows=1))
+
+
+WRONG_RESULTS = {
+    "a pair": (lambda x: (x.out, x.lse), "a `Partial`, got tuple"),
+    "nothing": (lambda x: None, "a `Partial`, got NoneType"),
+    "one row": (lambda x: x.at(..., slice(1)), "`out` of shape"),
+    "an axis more": (lambda x: cqs.Partial(x.out, x.lse[..., None]), "`out` of shape"),
+    "no lse": (lambda x: cqs.Partial(x.out, None), "`out` of shape .* and None"),
+}
+
+
+@pytest.mark.parametrize("options", [{}, {"workers": 3}, {"bias": cqs.scores.ALiBi([1, 2])}], ids=str)
+@pytest.mark.parametrize("name", WRONG_RESULTS)
+def test_a_kernel_is_told_what_it_must_return(name: str, options: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    (spoiled, message), right, x = WRONG_RESULTS[name], KERNELS["reference"], np.ones((2, 9, 4))
+    monkeypatch.setitem(KERNELS, "mine", replace(right, attend=lambda *a, **k: spoiled(right.attend(*a, **k))))
+    with pytest.raises(cqs.errors.CQSError, match=f"`kernel` must return {message}"):
+        cqs.attention(x, x, x, kernel="mine", **options)

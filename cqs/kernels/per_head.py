@@ -4,10 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
+from typing import Any
 
 import numpy as np
 
 from cqs.backend.arrays import dtype_of, namespace_of
+from cqs.errors import OptionError, ShapeError
 from cqs.kernels import numpy_threads
 from cqs.kernels.contract import Attend, KeyChunk
 from cqs.kernels.numba import kernel as numba
@@ -40,7 +42,7 @@ def attend_per_head(
 
     See `cqs.kernels.Attend` for the arguments. `heads` says which heads of the problem q has; by default all of them.
     """
-    run = partial(attend, scale=scale, threads=threads, block_bytes=block_bytes)
+    run = partial(_checked, attend, scale=scale, threads=threads, block_bytes=block_bytes)
     if region.is_shared:
         return run(q, chunks, region=region.at(head_in_problem(heads, (0,) * (q.ndim - 3))))
     xp = namespace_of(q=q)
@@ -77,6 +79,19 @@ def attend_per_head(
             assert part is not None, "heads with one mask can share a call"
             copy_into(result.at(*b, query_heads, ...), part)
             del part  # free it before the next one is computed
+    return result
+
+
+def _checked(attend: Attend, q: Array, chunks: Sequence[KeyChunk], **options: Any) -> Partial:
+    """Call a kernel, which may be a user's. A result of another shape could be broadcast before the Tiler sees it."""
+    result = attend(q, chunks, **options)
+    if not isinstance(result, Partial):
+        raise OptionError.of("kernel", "return a `Partial`", type(result).__name__, "as in `cqs.Partial(out, lse)`")
+    rows = tuple(q.shape[:-1])
+    due, got = [(*rows, chunks[0].v.shape[-1]), rows], [getattr(x, "shape", None) for x in (result.out, result.lse)]
+    if got != due:
+        rule, remedy = f"return `out` of shape {due[0]} and `lse` of shape {due[1]}", "keep the axes of q"
+        raise ShapeError.of("kernel", rule, f"{got[0]} and {got[1]}", remedy)
     return result
 
 
