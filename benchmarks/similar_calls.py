@@ -67,6 +67,18 @@ def shuffled_ranges() -> Calls:
     return {name: partial(cqs.attention, x, x, x, mask=Ranges(first, first + 128)) for name, first in orders.items()}
 
 
+def tiny_gradients() -> Calls:
+    """Return the gradient of a bias for all pairs, most of whose numbers are subnormal in float16."""
+
+    def backward(dtype: str) -> Callable[[], object]:
+        q, k, v, dout = RNG.standard_normal((4, 2, 4096, 64)).astype(dtype)
+        bias = np.ones((2, 4096, 4096), dtype)
+        results = cqs.attention(q, k, v, bias=bias, return_lse=True)
+        return partial(cqs.attention_backward, dout / 1000, q, k, v, *results, bias=bias, return_dbias=True)
+
+    return {dtype: backward(dtype) for dtype in ("float16", "float32")}
+
+
 CASES = {
     "rare events": rare_events,
     "a gate for each token": lambda: with_table(
@@ -79,6 +91,7 @@ CASES = {
         (4, 2048), torch.full((4,), 0.5), lambda x, s, b, h, i, j: s * x[h] ** (i - j)
     ),
     "a bias by distance": by_distance,
+    "a bias of 16 bits": tiny_gradients,
     "ranges in any order": shuffled_ranges,
     "JAX, new lengths": partial(with_jax, are_new=True),
     "JAX, equal lengths": partial(with_jax, are_new=False),

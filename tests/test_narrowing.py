@@ -40,3 +40,17 @@ def test_tiny_gradients_are_their_rounded_sums() -> None:
     wide = cqs.attention_backward(*(x.astype(np.float32) for x in (dout, q, k, v, *forward)), kernel="blockwise")
     for gradient, sums in zip(found, wide, strict=True):
         np.testing.assert_array_equal(gradient, sums.astype(np.float16))
+
+
+@pytest.mark.parametrize("kernel", ["auto", "blockwise"])
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("shape", [(3, 2, 70, 70), (70, 70), (2, 1, 70), (70, 1), (2, 139)], ids=str)
+def test_the_gradient_of_a_bias_is_its_rounded_sum(shape: tuple[int, ...], dtype: type, kernel: str) -> None:
+    dout, *qkv = np.random.default_rng(0).standard_normal((4, 3, 2, 70, 8)).astype(dtype)
+    arguments = dout / 1000, *qkv, *cqs.attention(*qkv, return_lse=True)
+    kind = cqs.scores.Relative if shape[-1] > 70 else np.asarray
+    found, sums = (
+        cqs.attention_backward(*arguments, bias=kind(np.zeros(shape, of_bias)), return_dbias=True, kernel=kernel).dbias
+        for of_bias in (np.float16, dtype)
+    )
+    np.testing.assert_array_equal(found, sums.astype(np.float16), strict=True)

@@ -79,7 +79,11 @@ class GradientAdder:
             gradients = self._of_heads(None)
             if self._bias is None:
                 return gradients
-            dbias = self._xp.reshape(self._dbias, tuple(self._bias.shape))
+            dbias = self._dbias
+            if isinstance(dbias, np.ndarray) and self._bias.dtype == np.float16:  # NumPy is slow for tiny numbers
+                dbias = self._zeros(dbias.shape, dtype=self._bias.dtype)
+                self._copy(dbias, self._dbias)
+            dbias = self._xp.reshape(dbias, tuple(self._bias.shape))
             return GradientsWithBias(*gradients, self._xp.astype(dbias, self._bias.dtype, copy=False))
 
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
@@ -136,10 +140,13 @@ class GradientAdder:
 
     def _write(self, heads: HeadBlock | None, sums: Gradients) -> None:
         """Copy complete sums to the gradients, which rounds them if those have 16 bits."""
-        round_into = KERNELS[self._plan.setting.kernel].round_into
         for gradient, x in zip(self._of_heads(heads), sums, strict=True):
-            if not (self._is_rounded and isinstance(x, np.ndarray) and round_into(gradient, x)):
-                gradient[...] = x
+            self._copy(gradient, x)
+
+    def _copy(self, gradient: Array, sums: Array) -> None:
+        is_rounded = isinstance(sums, np.ndarray) and gradient.dtype != sums.dtype
+        if not (is_rounded and KERNELS[self._plan.setting.kernel].round_into(gradient, sums)):
+            gradient[...] = sums
 
     def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
         is_whole = len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole

@@ -132,7 +132,8 @@ def attention_backward(
     q, k, v : array or path, `(*B, H, T, D)`, `(*B, G, S, D)` and `(*B, G, S, E)`
         Inputs of `cqs.attention`.
     out : array or path, `(*B, H, T, E)`
-        Output of `cqs.attention`. For 16-bit inputs, gradients are more accurate if it was written to float32.
+        Output of `cqs.attention`. For 16-bit inputs, let it write to an `out` of float32. A rounded output can make dq
+        useless if keys and values have offsets of a few times their spread.
     lse : array, `(*B, H, T)`
         Log-sum-exp that `cqs.attention` returned with `return_lse=True`. It includes sink logits.
     dlse : array, `(*B, H, T)`, optional
