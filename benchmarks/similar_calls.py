@@ -7,6 +7,7 @@ Medians of interleaved calls. Needs PyTorch and JAX.
 
 from collections.abc import Callable
 from functools import partial
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import jax.numpy as jnp
@@ -79,6 +80,17 @@ def tiny_gradients() -> Calls:
     return {dtype: backward(dtype) for dtype in ("float16", "float32")}
 
 
+def few_queries() -> Calls:
+    """Return jobs of 500 queries and many keys."""
+    q, k = (RNG.standard_normal((*x, 64), np.float32) for x in ((16, 500), (2, 320_000)))
+
+    def job(workers: int | None) -> None:
+        with TemporaryDirectory() as folder:
+            cqs.attention(q, k, k, workers=workers, job=f"{folder}/job")
+
+    return {"resumable": partial(job, None), "one task": partial(job, 1)}
+
+
 CASES = {
     "rare events": rare_events,
     "a gate for each token": lambda: with_table(
@@ -92,6 +104,7 @@ CASES = {
     ),
     "a bias by distance": by_distance,
     "a bias of 16 bits": tiny_gradients,
+    "a job of few queries": few_queries,
     "ranges in any order": shuffled_ranges,
     "JAX, new lengths": partial(with_jax, are_new=True),
     "JAX, equal lengths": partial(with_jax, are_new=False),

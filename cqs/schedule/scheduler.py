@@ -1,5 +1,6 @@
 """The Scheduler, which makes a Plan from a problem and the caller's settings."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import prod
 
@@ -25,6 +26,7 @@ from cqs.schedule.cut import Cut
 from cqs.schedule.gathering import gap_for
 from cqs.schedule.lean import lean_plan
 from cqs.schedule.plan import Plan
+from cqs.schedule.resumable import finer_cut
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
@@ -100,7 +102,7 @@ class Scheduler:
         - for an executor, the smallest that keeps its workers busy. With the strategy "auto", batch entries and heads
           are split first, so there may be more than W tasks;
         - at least 31 if the work takes minutes or results are saved, unless groups would have fewer than 256 tokens,
-          or a job splits heads to follow the chunks of its output;
+          or a job splits heads to follow the chunks of its output. A long job of few queries is cut by heads and keys;
         - 2 to 64 groups of queries instead, or blocks of heads, if that saves large copies; see `cqs.schedule.lean`;
         - the number that is predicted to be fastest, if there is a memory budget. Arrays in memory are still cut into
           the number of tasks above if that fits the budget.
@@ -158,6 +160,15 @@ class Scheduler:
         if workers is not None and workers > MOST_MODULUS and "cqs" in strategies:
             rule = f"be at most {MOST_MODULUS} for the strategy 'cqs', which has no cover for more"
             raise QuorumError.of("workers", rule, workers, f"take at most {MOST_MODULUS}")
+        plan = self._fitting_plan(problem, strategies)
+        is_open = self.is_free and self.setting.keeps_results and not (self.setting.devices or self.setting.is_for_gpu)
+        if is_open and (cut := finer_cut(plan, _MANY_TASKS)) is not None:
+            with suppress(BudgetError):  # sums of incomplete rows take a little more
+                return self.plan_cut(problem, cut)
+        return plan
+
+    def _fitting_plan(self, problem: AttentionProblem, strategies: tuple[str, ...]) -> Plan:
+        """Return the usual plan, or the fastest one that fits the budget."""
         if self.memory is None:
             return self._usual_plan(problem, strategies, self.setting)
         memory = parse_bytes("memory", self.memory)
@@ -170,7 +181,7 @@ class Scheduler:
                     return usual_plan
         candidate = self._candidate_within(problem, strategies, memory)
         if candidate is None:
-            raise too_small(problem, strategies, workers, replace(self.setting, memory=memory), usual_plan)
+            raise too_small(problem, strategies, self.workers, replace(self.setting, memory=memory), usual_plan)
         strategy, workers, grain, setting = candidate.strategy, candidate.workers, candidate.grain, candidate.setting
         finer = with_enough_blocks(problem, _sizes(problem, strategy, workers, grain, setting), grain, setting)
         fits = replace(candidate, grain=finer).projected_bytes <= memory
