@@ -169,9 +169,9 @@ def attention(
         Directory that keeps the result of each task as soon as it is computed; created if it does not exist. After an
         interruption, the same call with the same `job` reuses these results, computes the rest, and returns the same
         output bit for bit. It may leave out `workers`, `strategy` and `kernel`, which are then taken from the job. A
-        job that was begun with other inputs or options is refused. By default a job has at least 31 tasks, or fewer if
-        groups would have fewer than 256 tokens. It takes about as much disk space as the output in float32, or about
-        sqrt(W) times as much with the strategy "cqs", which is usual if `workers` is given. The directory is not
+        job that was begun with other inputs or options is refused. By default a long job has about 31 tasks or more.
+        It takes about as much disk space as the output in float32, or about sqrt(W) times as much with the strategy
+        "cqs", which is usual if `workers` is given; with few queries and many keys, up to W times. The directory is not
         deleted at the end. Tasks can be shared between machines by `cqs.work`. Functions (`score_mod`, `Predicate`) are
         not supported. Arrays in memory must be NumPy arrays, or torch or JAX arrays on the CPU.
     progress : bool or callable, optional
@@ -187,7 +187,7 @@ def attention(
         A query that sees no key gets 0.
     lse : array, `(*B, H, T)`
         Natural logarithm of the sum of the exponentials of the scores, only with `return_lse=True`. It is float32, or
-        float64 for float64 inputs, and -inf for a query that sees no key.
+        float64 for float64 inputs, and -inf for a query that sees no key and has no sink logit.
 
     Raises
     ------
@@ -209,7 +209,8 @@ def attention(
 
     *Numerics.* Scores and sums are float32, or float64 for float64 inputs. NaN and infinity in the inputs propagate as
     in the formula: a NaN in a query affects its own row, a NaN in a key affects every row that sees the key, and a
-    score of +inf gives NaN. Masked keys never affect a row.
+    score of +inf gives NaN. Masked keys do not affect a row, except that one which is not finite may change its last
+    bits.
 
     *Determinism.* The same plan gives the same output bit for bit on the same type of processor, for any number of
     threads and any order of tasks. A task that runs out of memory and is divided may differ in its last bits.
@@ -290,7 +291,8 @@ def plan(
     Raises
     ------
     ShapeError, DTypeError, OptionError, BackendError, BudgetError, QuorumError, SourceError
-        In the cases in which `attention` raises them before it computes anything.
+        In the cases in which `attention` raises them before it computes anything. But a plan may need more memory than
+        this machine has.
 
     Examples
     --------

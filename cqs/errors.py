@@ -96,6 +96,7 @@ _ELSEWHERE = {
     "attn_mask": "it is called `mask` here",
     "block_mask": "it is called `mask` here, and takes the same object",
     **dict.fromkeys(("block_table", "block_tables", "page_table"), "gather the pages, as in `k[block_table]`"),
+    "cache_leftpad": "add `& ~cqs.masks.KeyLengths(cache_leftpad)` to the `mask`",
     "cache_seqlens": "write `mask=cqs.masks.Causal(lengths - T)`, with the lengths that include the T new tokens",
     "causal": "it is called `is_causal` here. With T < S, FlashAttention's is `mask=cqs.masks.Causal(S - T)`",
     **dict.fromkeys(
