@@ -24,7 +24,7 @@ T, S = 5, 6000
 OPTIONS: dict[str, dict[str, Any]] = {
     "sinks": {"mask": Causal(S - T), "sink_logits": np.float32([9, 1, 2, 3])},
     "padding": {"mask": KeyLengths([S - 900, 0])},
-    "empty tasks": {"mask": SlidingWindow(2000, 0, S - T) | Sinks(4)},
+    "empty tasks": {"mask": SlidingWindow(3500, 0, S - T) | Sinks(4)},
     "an array": {"mask": np.random.default_rng(0).random((T, S)) < 0.5},
 }
 
@@ -43,6 +43,23 @@ def test_long_jobs_have_many_tasks_on_all_threads(name: str, memory: str | None,
     plan = cqs.plan(q, k, k, job=tmp_path / "job", memory=memory, engine=LocalEngine(threads))
     assert len(plan) >= 31
     assert plan.setting.threads == threads
+
+
+@pytest.mark.parametrize("mib", [5, 6, 8, 16, 32])
+@pytest.mark.parametrize("threads", [2, 8])
+def test_more_tasks_cost_no_threads(threads: int, mib: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shapes = (8, 250, 64), (1, 10**7, 64), (1, 10**7, 64)
+    options = {"job": tmp_path / "job", "memory": mib * MIB, "engine": LocalEngine(threads)}
+    finer = cqs.plan(*shapes, **options)
+    monkeypatch.setattr(resumable, "_TASK_FLOPS", 10**20)
+    assert finer.setting.threads >= cqs.plan(*shapes, **options).setting.threads
+    assert len(finer) >= 31 or mib < 4 * threads
+
+
+def test_keys_are_not_cut_if_most_parts_would_be_hidden(tmp_path: Path) -> None:
+    q, k = LONG["a question after a long text"]
+    plan = cqs.plan(q, k, k, job=tmp_path / "job", mask=SlidingWindow(10**6, 0, 10**7 - 500), engine=LocalEngine(2))
+    assert (len(plan), plan.workers) == (8, 1)
 
 
 def test_short_jobs_and_given_workers_stay_as_they_are(tmp_path: Path) -> None:

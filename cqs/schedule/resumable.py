@@ -8,13 +8,12 @@ from cqs.schedule.call_shape import LEAST_ROWS
 from cqs.schedule.cut import Cut
 from cqs.schedule.plan import Plan
 from cqs.schedule.settings import Grain, largest_block, n_head_blocks
-from cqs.schedule.spreading import head_grains
+from cqs.schedule.spreading import head_grains, most_key_parts
 from cqs.schedule.teams import keeps_busy
 
 __all__ = ["finer_cut"]
 
 _TASK_FLOPS = 2 * 10**10  # least work of a task, which takes far longer than to save its result
-_KEYS_A_ROW = 16  # least of a task whose keys are cut, so that results take much less space than the inputs
 
 
 def finer_cut(plan: Plan, n_tasks: int) -> Cut | None:
@@ -24,7 +23,7 @@ def finer_cut(plan: Plan, n_tasks: int) -> Cut | None:
     n_tasks = min(n_tasks, p.most_flops * max(n_rows, LEAST_ROWS) // n_rows // _TASK_FLOPS)
     if n_tasks < 2 * max(len(plan), 1):
         return None
-    most_parts = max(p.n_keys // (_KEYS_A_ROW * n_rows), 1) if plan.strategy == "tiles" else 1
+    most_parts = most_key_parts(p) if plan.strategy == "tiles" else 1
 
     def is_fast(grain: Grain) -> bool:
         """Whether tasks have fewer heads, enough blocks for all threads, and evaluate no mask again."""

@@ -29,7 +29,7 @@ from cqs.schedule.plan import Plan
 from cqs.schedule.resumable import finer_cut
 from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
-from cqs.schedule.spreading import Spread, are_rows_better, head_grains, spread
+from cqs.schedule.spreading import Spread, are_rows_better, head_grains, most_key_parts, spread
 from cqs.schedule.teams import tasks_in_flight, with_enough_blocks
 from cqs.units import format_bytes, format_bytes_up, parse_bytes
 
@@ -77,8 +77,14 @@ def _workers_of_few_queries(problem: AttentionProblem, n_cpus: int) -> int:
 def _workers_of_few_parts(problem: AttentionProblem, setting: Setting) -> int:
     """Return the number of tasks that all threads need if only a few can share each, as in gradients of few heads."""
     parts = setting.call_parts or setting.threads
-    n_teams = min(setting.threads // parts, problem.n_queries // _LEAST_GROUP)
+    n_teams = min(setting.threads // parts, _most_workers(problem))
     return max(min(n_teams, problem.most_flops // (_TASK_FLOPS * parts)), 1) if n_teams > 1 else 1
+
+
+def _most_workers(problem: AttentionProblem) -> int:
+    """Return the largest W that is worth its tasks: by groups of queries, or else by parts of many keys."""
+    of_queries, of_keys = problem.n_queries // _LEAST_GROUP, most_key_parts(problem)
+    return of_queries if of_keys <= of_queries else max(of_queries, min(of_keys, problem.most_flops // _TASK_FLOPS))
 
 
 def _is_long(problem: AttentionProblem) -> bool:
@@ -162,9 +168,21 @@ class Scheduler:
             raise QuorumError.of("workers", rule, workers, f"take at most {MOST_MODULUS}")
         plan = self._fitting_plan(problem, strategies)
         is_open = self.is_free and self.setting.keeps_results and not (self.setting.devices or self.setting.is_for_gpu)
-        if is_open and (cut := finer_cut(plan, _MANY_TASKS)) is not None:
-            with suppress(BudgetError):  # sums of incomplete rows take a little more
-                return self.plan_cut(problem, cut)
+        return self._resumable(plan, strategies) if is_open else plan
+
+    def _resumable(self, plan: Plan, strategies: tuple[str, ...]) -> Plan:
+        """Return the plan of a `finer_cut`, unless that has fewer threads. Its sums may need a part of the budget."""
+        problem, memory = plan.problem, plan.setting.memory
+        if (cut := finer_cut(plan, _MANY_TASKS)) is None:
+            return plan
+        if memory is None:
+            return self.plan_cut(problem, cut)
+        for quarters in 4, 3, 2:
+            with suppress(BudgetError):
+                smaller = replace(self, memory=memory * quarters // 4)._fitting_plan(problem, strategies)
+                finer = self.plan_cut(problem, finer_cut(smaller, _MANY_TASKS) or smaller.cut)
+                if finer.setting.threads >= plan.setting.threads and finer.setting.in_flight >= plan.setting.in_flight:
+                    return finer
         return plan
 
     def _fitting_plan(self, problem: AttentionProblem, strategies: tuple[str, ...]) -> Plan:
@@ -289,15 +307,15 @@ class Scheduler:
             return 1
         if not setting.shares_tasks:
             return max(default_workers(problem.n_queries, n_cpus), _workers_of_few_queries(problem, n_cpus))
-        if _is_long(problem):  # many tasks use less memory at a time, and show progress
-            return max(default_workers(problem.n_queries, n_many), _workers_of_few_queries(problem, n_cpus))
-        return max(_workers_of_few_parts(problem, setting), _workers_of_few_queries(problem, n_cpus))
+        # many tasks use less memory at a time, and show progress
+        of_time = default_workers(problem.n_queries, n_many) if _is_long(problem) else 1
+        return max(of_time, _workers_of_few_parts(problem, setting), _workers_of_few_queries(problem, n_cpus))
 
     def _spread(self, problem: AttentionProblem, grains: list[Grain]) -> Spread:
         """Return the cut for the workers of an executor."""
         n, is_grid = self.setting.executor_workers, self.strategies_for(problem)[0] != "cqs"
         least_tasks = _MANY_TASKS if self.setting.keeps_results or _is_long(problem) else 1
-        most_workers = max(problem.n_queries // _LEAST_GROUP, _workers_of_few_queries(problem, n))
+        most_workers = max(_most_workers(problem), _workers_of_few_queries(problem, n))
         return spread(problem, grains, n, least_tasks, most_workers, is_grid)
 
     def strategies_for(self, problem: AttentionProblem) -> tuple[str, ...]:

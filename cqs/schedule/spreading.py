@@ -13,11 +13,12 @@ from cqs.schedule.layout import GridLayout
 from cqs.schedule.settings import Grain, Setting, largest_block, n_head_blocks
 from cqs.schedule.traffic import estimated_reads
 
-__all__ = ["Spread", "are_rows_better", "head_grains", "spread"]
+__all__ = ["Spread", "are_rows_better", "head_grains", "most_key_parts", "spread"]
 
 _BUSY = 0.85  # share of the time in which workers should have a task
 _MORE_ROUNDS = 6  # of tasks that are tried beyond the fewest
 _BLOCK_FLOPS = 50_000_000  # least work of a block of heads, which takes as long as the Python code of a task
+_KEYS_A_ROW = 2  # least of a task whose keys are cut, so that results are much smaller than the inputs
 _OF_OWN_MASKS = 0.5  # share of the time in which workers are assumed to be busy if blocks have different masks
 
 
@@ -85,6 +86,13 @@ def head_grains(problem: AttentionProblem, setting: Setting) -> list[Grain]:
     work = effort(prod(p.batch) * G, p.n_heads // G * p.n_queries, p.n_keys, p.width + p.value_width)
     worth = (grain for grain in grains if 1 < n_head_blocks(p, grain) <= work // _BLOCK_FLOPS)
     return [Grain(), *(x for x in worth if all(blocks_of_chunk(p, x, chunk) == 1 for chunk in setting.chunks))]
+
+
+def most_key_parts(problem: AttentionProblem) -> int:
+    """Return into how many equal parts the keys of few queries may be cut. 1 if most parts would be hidden."""
+    T, S = problem.n_queries, problem.n_keys
+    n_parts = S * problem.n_kv_heads // max(_KEYS_A_ROW * problem.n_heads * T, 1)
+    return n_parts if n_parts > 1 and 2 * sum(map(len, problem.mask.may_reach(range(T), range(S)))) > S else 1
 
 
 def _even_sizes(n: int) -> list[int]:
