@@ -4,10 +4,12 @@ import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from budgets import MIB, Call, measured
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -256,3 +258,15 @@ def test_the_longest_blocks_of_a_causal_call_come_first(kernel: str, monkeypatch
     assert len(begun) > 8
     assert begun[0] > 8000  # blocks differ a little in height, so the order is not strict
     assert begun[-1] == 0
+
+
+@pytest.mark.parametrize("kernel", ["auto", "numpy"])
+def test_threads_share_the_lists_of_many_heads(kernel: str, tmp_path: Path) -> None:
+    def projected(threads: int) -> int:
+        return cqs.plan(*[(100_000, 8, 16, 16)] * 3, kernel=kernel, engine=LocalEngine(threads)).projected_bytes
+
+    assert projected(64) - projected(1) < 63 * 16 * MIB
+    call = Call(((20_000, 8, 4, 4),) * 3, "float32", False, "given", {"kernel": kernel, "engine": LocalEngine(16)})
+    cqs.attention(*np.ones((3, 1, 9, 4), np.float32))  # loads code
+    plan, peak = measured(call, tmp_path)
+    assert peak <= plan.projected_bytes

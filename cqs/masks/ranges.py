@@ -26,6 +26,7 @@ _FEW_KEYS = 32  # that are compared in less time and memory than the runs of a r
 _ROWS_A_KEY = 8  # of a gap that is closed; plans ask about many rows, and have no use for thousands of runs
 _AT_ONCE = 1 << 13  # ranges that are looked at together, in less memory than any budget has
 _MANY_QUERIES = 1024  # fewer are likely to be a step of decoding; see `cqs.masks.packed_caches`
+_NEAR = 4000  # keys, which a query computes among others in the time that it takes alone
 _LEAP = 16  # times the mean step of sorted starts
 
 
@@ -187,9 +188,9 @@ def _are_shuffled(starts: Integers) -> bool:
     >>> _are_shuffled(np.arange(5000)), _are_shuffled(np.arange(5000) * 777 % 5000)
     (False, True)
     """
-    if starts.shape[-1] < _MANY_QUERIES or not starts.size:
+    if starts.shape[-1] < _MANY_QUERIES or not starts.size or (extent := int(np.ptp(starts))) < _NEAR:
         return False
-    leap = max(_LEAP * int(np.ptp(starts)) // starts.shape[-1], MOST_GAP)
+    leap = max(_LEAP * extent // starts.shape[-1], MOST_GAP)
     return bool(4 * np.count_nonzero(abs(np.diff(starts)) > leap) > 3 * starts.size)
 
 

@@ -8,7 +8,7 @@ from cqs.masks.algebra import are_heads_alike
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.scratch import scratch_bytes
+from cqs.schedule.scratch import helper_bytes, scratch_bytes
 from cqs.schedule.settings import Grain, Setting
 from cqs.schedule.sizes import TaskSizes
 from cqs.units import format_bytes
@@ -142,11 +142,7 @@ def footprint(
     if setting.devices:
         slots = slot_bytes(problem, sizes, grain, setting, pending)
         return _on_device(problem, call, sizes, grain, setting, pending, slots)
-    threads, in_flight = max(setting.threads, setting.in_flight), setting.in_flight
-    sharing = threads if setting.has_own_threads and call.shape.is_shared else 1
-    kernels = {setting.kernel, setting.computing_kernel}
-    kernel = max(scratch_bytes(name, call.shape, grain.block_bytes, setting.changes_scores) for name in kernels)
-    kernel *= max(in_flight, sharing)  # threads do not share small calls, but several may run at once
+    in_flight = setting.in_flight
     joined = sizes.bundle_rows * call.query_bytes if sizes.is_bundled else 0  # small strips that share a call
     result_bytes = sizes.query_rows * call.row_bytes
     unseen = 0 if problem.mask.hides_nothing else 2 * call.row_bytes  # a row for queries that see no key
@@ -161,11 +157,20 @@ def footprint(
         + in_flight * _run_bytes(problem, call, sizes, grain)
         + _sinks_bytes(problem, setting, call)
         + unseen,
-        kernel=kernel
+        kernel=_threads_bytes(call.shape, grain, setting)
         + setting.cached_bytes
         + in_flight * (setting.read_bytes + joined + call.part_bytes(problem, setting)),
         objects=_BASE_BYTES + objects_bytes(setting, in_flight, sizes) + gathered,
     )
+
+
+def _threads_bytes(call: CallShape, grain: Grain, setting: Setting) -> int:
+    """Return the working memory of all threads. They do not share small calls, but several may run at once."""
+    kernels, sizes = {setting.kernel, setting.computing_kernel}, (call, grain.block_bytes, setting.changes_scores)
+    n_bytes = setting.in_flight * max(scratch_bytes(name, *sizes) for name in kernels)
+    if setting.threads > setting.in_flight and setting.has_own_threads and call.is_shared:
+        n_bytes += (setting.threads - setting.in_flight) * max(helper_bytes(name, *sizes) for name in kernels)
+    return n_bytes
 
 
 def slot_bytes(

@@ -35,7 +35,7 @@ from cqs.schedule.gemm_blocks import SCORE_COPIES, gemm_bytes
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import largest_cut
 
-__all__ = ["PAIR_BYTES", "UNIT_BYTES", "backward_bytes", "map_bytes", "mask_bytes", "scratch_bytes"]
+__all__ = ["PAIR_BYTES", "UNIT_BYTES", "backward_bytes", "helper_bytes", "map_bytes", "mask_bytes", "scratch_bytes"]
 
 _BACKWARD_BUFFERS = 14  # those of `room_sizes`, the sums of keys and of values, and which pages of them are used
 _OF_A_LANE = 5  # numbers for the address of its bias in a tile, and for the bits of a boolean array
@@ -71,7 +71,7 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> 
 
 
 def scratch_bytes(kernel: str, call: CallShape, block_bytes: int = BLOCK_BYTES, changes_scores: bool = False) -> int:
-    """Return an upper bound of the memory, per thread, that a kernel call needs beyond its arguments and its result.
+    """Return an upper bound of the memory that a kernel call needs on one thread, beyond arguments and result.
 
     Parameters
     ----------
@@ -94,6 +94,13 @@ def scratch_bytes(kernel: str, call: CallShape, block_bytes: int = BLOCK_BYTES, 
     if kernel == "cudnn":
         return _cudnn(call, block_bytes)
     return _reference(call, changes_scores) if kernel == "reference" else _blockwise(call, block_bytes, changes_scores)
+
+
+def helper_bytes(kernel: str, call: CallShape, block_bytes: int, changes_scores: bool) -> int:
+    """Return `scratch_bytes` of a further thread of "numba" or "numpy". It shares the lists of heads and blocks."""
+    if 0 in (call.n_queries, call.n_keys, call.n_heads):
+        return 0
+    return (_numba if kernel == "numba" else _numpy)(call, block_bytes, changes_scores, is_first=False)
 
 
 def _cudnn(call: CallShape, block_bytes: int) -> int:
@@ -134,12 +141,12 @@ class _Limits(NamedTuple):
         return cls(rows, columns, rows_in_all, keys_in_all, copied_keys * call.is_gathered)
 
 
-def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
+def _numpy(call: CallShape, block_bytes: int, changes_scores: bool, is_first: bool = True) -> int:
     """Bound the memory of a thread of the NumPy kernel."""
     limits, a = _Limits.of(call, block_bytes), call.itemsize
     block = min(call.n_heads * limits.rows * limits.columns, block_bytes // 4)
     rows = min(limits.rows, max(call.query_step, LEAST_STEP)) if call.query_step else limits.rows
-    n_units = call.n_heads * (-(-call.n_queries // rows) + call.n_unlike_blocks)
+    n_units = (call.n_heads if is_first else 1) * (-(-call.n_queries // rows) + call.n_unlike_blocks)
     bytes_held = (
         block * a + limits.rows_in_all * (call.width + 3 * call.value_width + _VECTORS) * a + UNIT_BYTES * n_units
     )
@@ -149,7 +156,7 @@ def _numpy(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     return bytes_held + SCORE_COPIES * block * a * changes_scores
 
 
-def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
+def _numba(call: CallShape, block_bytes: int, changes_scores: bool, is_first: bool = True) -> int:
     """Bound the memory of a thread of the compiled kernel, or of the NumPy kernel, which runs after that is freed."""
     most_lanes, a = numba_lanes(call, block_bytes), call.itemsize
     lanes = -(-min(most_lanes, call.shared * call.n_queries) // PANEL) * PANEL
@@ -164,8 +171,8 @@ def _numba(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
         room += PANEL * (5 * TILE_KEYS + value_width + 3)
     room *= a
     of_a_head = replace(call, masks_differ=False)
-    careful = _numpy(of_a_head, careful_bytes(block_bytes), changes_scores)
-    return _tables(call, block_bytes, changes_scores) + max(room, careful)
+    careful = _numpy(of_a_head, careful_bytes(block_bytes), changes_scores, is_first)
+    return _lists(call, changes_scores) * is_first + _tables(call, block_bytes) + max(room, careful)
 
 
 def map_bytes(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
@@ -173,20 +180,23 @@ def map_bytes(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
     lanes = -(-min(numba_lanes(call, block_bytes), call.shared * call.n_queries) // PANEL) * PANEL
     room = (lanes + PANEL + TILE_KEYS) * (call.width + 2 * LONGEST_VECTOR) + 3 * PANEL * TILE_KEYS
     sorted_items = _ITEM_BYTES * min(call.n_heads * call.n_queries, MOST_ITEMS)
-    return room * call.itemsize + sorted_items + _tables(call, block_bytes, changes_scores)
+    return room * call.itemsize + sorted_items + _lists(call, changes_scores) + _tables(call, block_bytes)
 
 
-def _tables(call: CallShape, block_bytes: int, changes_scores: bool) -> int:
-    """Bound the memory for the tables of a `cqs.kernels.numba.cut.CallCut`, on one thread."""
-    most_lanes, n_heads = numba_lanes(call, block_bytes), call.n_heads
+def _lists(call: CallShape, changes_scores: bool) -> int:
+    """Bound the memory for the heads, arrays, tokens and blocks of a compiled call."""
     differ = changes_scores or call.is_evaluated  # whether heads may have changes, or random pairs, of their own
-    tables = _HEAD_BYTES * n_heads * (1 + differ) + _PLACE_BYTES * call.batch * (2 + 2 * call.n_chunks)
-    tables += _ITEM_BYTES * min(n_heads * call.n_queries, MOST_ITEMS)
-    tables += _TOKEN_BYTES * call.n_queries * differ + 2 * call.n_keys * call.is_evaluated
+    n_bytes = _HEAD_BYTES * call.n_heads * (1 + differ) + _PLACE_BYTES * call.batch * (2 + 2 * call.n_chunks)
+    return n_bytes + _TOKEN_BYTES * call.n_queries * differ + UNIT_BYTES * call.n_added_blocks
+
+
+def _tables(call: CallShape, block_bytes: int) -> int:
+    """Bound the memory for the tables of a `cqs.kernels.numba.cut.CallCut`, on one thread."""
+    tables = _ITEM_BYTES * min(call.n_heads * call.n_queries, MOST_ITEMS) + 2 * call.n_keys * call.is_evaluated
     if call.is_masked or call.is_bundled:
-        rows = min(most_lanes, call.n_queries)  # smaller calls, which threads do not share, may have taller blocks
+        # smaller calls, which threads do not share, may have taller blocks
+        rows = min(numba_lanes(call, block_bytes), call.n_queries)
         tables += _TABLE_COPIES * numba_table_bytes(call, block_bytes) + mask_bytes(call, rows)
-        tables += UNIT_BYTES * call.n_added_blocks
     return tables
 
 

@@ -265,6 +265,7 @@ class _Call:
         if self.result.lse.size > 0:
             with compute_threads(uses_blas=False) as pool:  # limiting it takes a tenth of a short call
                 most = min(cut.shape.worth(threads + most_borrowed()), len(cut.heads) * len(cut.blocks))
+                _ = self.arrays, self.changes  # or else several threads might make them, which plans do not count
                 rounds = Rounds(cut.rounds(most))
                 pool.share(range(most), lambda _, work: self.run(rounds, work), min(threads, most), most)
                 if self.left:
