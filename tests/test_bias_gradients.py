@@ -292,3 +292,13 @@ def test_it_can_be_written_to_even_if_results_arrive_read_only_as_from_ray(qkv: 
     )
     assert there.flags.writeable
     assert np.array_equal(here, there)
+
+
+@pytest.mark.parametrize("shape", [(2, 5), (5, 2)], ids=str)
+def test_an_axis_of_two_tokens_is_not_summed(shape: tuple[int, int]) -> None:
+    rng = np.random.default_rng(0)
+    (dout, q), (k, v) = (rng.standard_normal((2, 1, n, 4)) for n in shape)
+    bias = rng.standard_normal((1, *shape))
+    results = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    found = cqs.attention_backward(dout, q, k, v, *results, bias=bias, workers=3, return_dbias=True)
+    assert_exact_gradients(found, dout, q, k, v, bias=bias)

@@ -15,6 +15,7 @@ from test_lse_rounding import KERNELS
 import cqs
 from cqs.errors import BudgetError
 from cqs.masks import Causal, KeyLengths, SlidingWindow
+from cqs.testing import assert_exact_gradients
 from cqs.units import parse_bytes
 
 N = 300
@@ -146,3 +147,26 @@ def test_dropout(score_mod: Any) -> None:
     kept = 2 * (attention(0 * q, k, torch.eye(N).expand(2, 1, N, N), dropout_p=0.5, seed=1) > 0).float()
     attention(q.requires_grad_(), k, v, dropout_p=0.5, seed=1, score_mod=score_mod).backward(dout)
     assert_like_formula(q.grad.numpy(), arrays, kept=kept.numpy())
+
+
+@pytest.mark.parametrize("kernel", ["auto", "blockwise"])
+@pytest.mark.parametrize(("S", "workers"), [(40, 13), (5000, 1)])
+def test_weights_are_normalised_with_a_bias_and_beside_other_rows(
+    S: int, workers: int, kernel: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
+    rng = np.random.default_rng(0)
+    (dout, q), (k, v) = (rng.standard_normal((2, 1, n, 4), np.float32) for n in (N, S))
+    bias = rng.standard_normal((N, S), np.float32)
+    q[:, :20, 0], k[..., 0], bias[1] = 200, 2, -np.inf
+    results = cqs.attention(q, k, v, bias=bias, return_lse=True)
+    found = backward(dout, q, k, v, *results, bias=bias, kernel=kernel, workers=workers)
+    assert_exact_gradients(found, dout, q, k, v, bias=bias)
+
+
+def test_tasks_of_some_heads_normalise_their_own_weights() -> None:
+    dout, q, k, v = np.random.default_rng(0).standard_normal((4, 2, 400, 40, 4), np.float32)
+    q[..., 0], k[..., 0] = 200, 2
+    results = cqs.attention(q, k, v, return_lse=True)
+    found = backward(dout, q, k, v, *results, workers=1, memory="7 MiB", kernel="blockwise")
+    assert_exact_gradients(found, dout, q, k, v)

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 import cqs
 from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.masks import Causal, Documents, KeyLengths, Ranges, SlidingWindow
+from cqs.schedule import Setting
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -155,3 +156,11 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
 def test_pytorch_computes_in_a_forked_process() -> None:
     pytest.importorskip("torch")
     subprocess.run([sys.executable, "-c", FORKED], check=True, timeout=200)
+
+
+@pytest.mark.parametrize("n_keys", [10**6, 10**7])
+def test_few_queries_with_many_keys_keep_all_workers_and_threads_busy(n_keys: int) -> None:
+    plan = cqs.plan((32, 500, 128), *[(8, n_keys, 128)] * 2, engine=of(64))
+    assert busy(plan, 64) > 0.8
+    of_gradients = Setting("numba", threads=64, in_flight=64, call_parts=8)  # a thread for each key head
+    assert cqs.Scheduler(setting=of_gradients).plan(plan.problem).setting.in_flight >= 8

@@ -110,7 +110,7 @@ def _pieces(group: Group, runs: list[tuple[int, int]]) -> Iterator[tuple[int, Gr
     """Yield the part of a group in each run, with the index of the run."""
     for number, (start, stop) in enumerate(runs):
         part = _within(group, start, stop)
-        if start < stop and part:
+        if part:
             yield number, part
 
 
