@@ -169,7 +169,7 @@ def attention(
         Directory that keeps the result of each task as soon as it is computed; created if it does not exist. After an
         interruption, the same call with the same `job` reuses these results, computes the rest, and returns the same
         output bit for bit. It may leave out `workers`, `strategy` and `kernel`, which are then taken from the job. A
-        job that was begun with other inputs or options is refused. By default a long job has about 31 tasks or more.
+        job that was begun with other inputs or options is refused. By default most long jobs have 31 tasks or more.
         It takes about as much disk space as the output in float32, or about sqrt(W) times as much with the strategy
         "cqs", which is usual if `workers` is given; with few queries and many keys, up to W times. The directory is not
         deleted at the end. Tasks can be shared between machines by `cqs.work`. Functions (`score_mod`, `Predicate`) are

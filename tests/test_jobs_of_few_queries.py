@@ -1,5 +1,6 @@
 """A long job can be resumed and shared even if it has too few queries to cut."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,17 @@ def test_keys_are_not_cut_if_most_parts_would_be_hidden(tmp_path: Path) -> None:
     q, k = LONG["a question after a long text"]
     plan = cqs.plan(q, k, k, job=tmp_path / "job", mask=SlidingWindow(10**6, 0, 10**7 - 500), engine=LocalEngine(2))
     assert (len(plan), plan.workers) == (8, 1)
+
+
+@pytest.mark.parametrize(
+    ("q", "k", "n"),
+    [((64, 32, 1, 128), (64, 8, 10**6, 128), 64), (*LONG["one query"], 8), ((1, 99, 64), (1, 10**8, 64), 2)],
+)
+def test_an_executor_under_a_budget_gets_no_idle_tasks_and_few_groups(q: Any, k: Any, n: int, tmp_path: Path) -> None:
+    plan = cqs.plan(q, k, k, job=tmp_path / "job", memory="1 GiB", engine=ThreadPoolExecutor(n))
+    assert len(plan) >= 31
+    assert all(map(plan.load, plan.tasks()))
+    assert plan.grain.row_groups <= 2  # each reads all keys
 
 
 def test_short_jobs_and_given_workers_stay_as_they_are(tmp_path: Path) -> None:

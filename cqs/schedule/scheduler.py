@@ -257,7 +257,8 @@ class Scheduler:
         self, problem: AttentionProblem, strategies: tuple[str, ...], memory: int
     ) -> Candidate | None:
         if self.workers is None and self.setting.keeps_results:
-            candidate = best_within(problem, strategies, self._default_workers(problem), self.setting, memory)
+            workers = min(self._default_workers(problem), max(problem.n_queries, 1))  # each has a group of queries
+            candidate = best_within(problem, strategies, workers, self.setting, memory)
             if candidate is not None:  # else a larger number of workers may fit
                 return candidate
         return best_within(problem, strategies, self.workers, self.setting, memory)
@@ -315,7 +316,9 @@ class Scheduler:
         """Return the cut for the workers of an executor."""
         n, is_grid = self.setting.executor_workers, self.strategies_for(problem)[0] != "cqs"
         least_tasks = _MANY_TASKS if self.setting.keeps_results or _is_long(problem) else 1
-        most_workers = max(_most_workers(problem), _workers_of_few_queries(problem, n))
+        cuts_queries = self.strategy == "ring" or (self.memory is not None and self.setting.keeps_results)  # W times
+        of_tokens = problem.n_queries // _LEAST_GROUP if cuts_queries else _most_workers(problem)
+        most_workers = max(of_tokens, _workers_of_few_queries(problem, n))
         return spread(problem, grains, n, least_tasks, most_workers, is_grid)
 
     def strategies_for(self, problem: AttentionProblem) -> tuple[str, ...]:
