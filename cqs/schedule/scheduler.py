@@ -177,9 +177,9 @@ class Scheduler:
             return plan
         if memory is None:
             return self.plan_cut(problem, cut)
-        for quarters in 4, 3, 2:
+        for share in memory, memory * 3 // 4, memory // 2:
             with suppress(BudgetError):
-                smaller = replace(self, memory=memory * quarters // 4)._fitting_plan(problem, strategies)
+                smaller = plan if share == memory else replace(self, memory=share)._fitting_plan(problem, strategies)
                 finer = self.plan_cut(problem, finer_cut(smaller, _MANY_TASKS) or smaller.cut)
                 if finer.setting.threads >= plan.setting.threads and finer.setting.in_flight >= plan.setting.in_flight:
                     return finer
