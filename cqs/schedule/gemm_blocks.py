@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.stacks import Stack, stacks_with_first
 from cqs.schedule.task import even_cuts, largest_cut
 
 __all__ = ["SCORE_COPIES", "GemmBlock", "Heads", "buffer_sizes", "gemm_block", "gemm_bytes", "head_groups", "row_pitch"]
@@ -36,9 +37,9 @@ class GemmBlock(NamedTuple):
 
 
 class Heads(NamedTuple):
-    """Consecutive query heads, of the batch entry with index `batch`, or of all batch entries if `batch` is ()."""
+    """Consecutive query heads: either some of one batch entry, or all of several."""
 
-    batch: tuple[int, ...]
+    batch: Stack
     kv_heads: slice
     shared: slice
     first: int  # index of the first of these heads, counted over the whole batch
@@ -58,7 +59,7 @@ def gemm_block(call: CallShape, block_bytes: int) -> GemmBlock:
     """Return the largest blocks that a call is cut into.
 
     Keys and values of a block each take at most as much memory as its scores. About half of a block on an edge of the
-    mask is wasted, so masked calls use fewer rows.
+    mask is wasted, so masked calls use fewer rows. Batch entries share a block if all its arrays fit in `block_bytes`.
     """
     heads, area = _heads(call, block_bytes)
     rows = _most_rows(call, block_bytes)
@@ -66,15 +67,23 @@ def gemm_block(call: CallShape, block_bytes: int) -> GemmBlock:
         rows = min(rows, max(call.n_queries // 16, _LEAST_ROWS))
     columns = min(area // rows, _most_columns(call, block_bytes))
     columns = max(columns // _PITCH * _PITCH, min(columns, _PITCH), 1)
-    return GemmBlock(*heads, rows, min(columns, call.n_keys))
+    columns = min(columns, call.n_keys)
+    entries = min(block_bytes // _bytes_of_entry(call, rows, columns), call.batch)
+    if entries > 1:
+        return GemmBlock(entries, call.kv_heads, call.shared, rows, columns)
+    return GemmBlock(1, *heads, rows, columns)
 
 
-def _heads(call: CallShape, block_bytes: int) -> tuple[tuple[int, int, int], int]:
-    """Return the batch entries, key heads and query heads per key head of a block, and its scores per head."""
+def _bytes_of_entry(call: CallShape, rows: int, columns: int) -> int:
+    """Return the bytes of the scores, queries, sums, keys and values that all heads of an entry have in a block."""
+    widths = call.width + call.value_width
+    return call.kv_heads * (call.shared * rows * (row_pitch(columns) + widths) + columns * widths) * call.itemsize
+
+
+def _heads(call: CallShape, block_bytes: int) -> tuple[tuple[int, int], int]:
+    """Return the key heads and query heads per key head of a block of one batch entry, and its scores per head."""
     area, most_heads = max(block_bytes // call.itemsize, 1), max(block_bytes // call.itemsize // _LEAST_AREA, 1)
-    heads = call.batch, call.kv_heads, call.shared
-    if most_heads < call.n_heads:
-        heads = 1, largest_cut(call.kv_heads, max(most_heads // call.shared, 1)), largest_cut(call.shared, most_heads)
+    heads = largest_cut(call.kv_heads, max(most_heads // call.shared, 1)), largest_cut(call.shared, most_heads)
     return heads, max(area // prod(heads), 1)
 
 
@@ -87,16 +96,16 @@ def _most_rows(call: CallShape, block_bytes: int) -> int:
 
 def _most_columns(call: CallShape, block_bytes: int) -> int:
     """Return the most columns of a block, for any number of rows."""
-    (batch, kv_heads, _), _ = _heads(call, block_bytes)
-    by_keys = block_bytes // (batch * kv_heads * call.widest_bytes)
+    (kv_heads, _), _ = _heads(call, block_bytes)
+    by_keys = block_bytes // (kv_heads * call.widest_bytes)
     return min(_MOST_COLUMNS, max(by_keys, _PITCH))
 
 
 def head_groups(batch: tuple[int, ...], kv_heads: int, shared: int, block: GemmBlock) -> Iterator[Heads]:
     """Divide the heads of a call `(*batch, kv_heads, shared)` into groups of the size of a block, in memory order."""
-    entries = [()] if block.batch == prod(batch) else list(np.ndindex(*batch))
     cuts = even_cuts(kv_heads, block.kv_heads), even_cuts(shared, block.shared)
-    for (n, b), (g, r) in itertools.product(enumerate(entries), itertools.product(*cuts)):
+    for (b, entry), g, r in itertools.product(stacks_with_first(batch, block.batch), *cuts):
+        n = int(np.ravel_multi_index(entry, batch)) if batch else 0
         first = (n * kv_heads + g.start) * shared + r.start
         yield Heads(b, slice(g.start, g.stop), slice(r.start, r.stop), first)
 
@@ -133,17 +142,19 @@ def gemm_bytes(call: CallShape, block_bytes: int, changes_scores: bool = False) 
         + 6 a n                            if scores are changed
 
     plus 8 KiB for rounding up. Here a is the item size of the accumulator, n is the larger of block_bytes / a and
-    32 h t, and H counts all heads of the call.
+    32 h t, and H counts all heads of the call. If batch entries share a block, its arrays take `block_bytes` in all.
     """
     if 0 in (call.n_queries, call.n_keys, call.n_heads):
         return 0
     heads, area = _heads(call, block_bytes)
     rows, columns = _most_rows(call, block_bytes), min(_most_columns(call, block_bytes), call.n_keys)
-    sizes = buffer_sizes(call, GemmBlock(*heads, rows, columns))
+    sizes = buffer_sizes(call, GemmBlock(1, *heads, rows, columns))
     sizes["scores"] = prod(heads) * min(max(area, rows * _PITCH), rows * row_pitch(call.n_keys))
     is_cut = call.is_masked or call.is_bundled  # keys that are computed together may then not be contiguous
-    names = ["scores", "top", "total"] + ["hold"] * is_cut + ["k", "v"] * (call.is_gathered or is_cut)
+    names = ["scores"] + ["hold"] * is_cut + ["k", "v"] * (call.is_gathered or is_cut)
     names += ["q"] * call.is_gathered
     n_elements = sum(sizes[name] for name in names) + SCORE_COPIES * sizes["scores"] * changes_scores
+    together = min(block_bytes, call.batch * _bytes_of_entry(call, rows, columns)) if call.batch > 1 else 0
+    of_block = max(n_elements * call.itemsize, together * (1 + SCORE_COPIES * changes_scores))
     masks = 2 * (9 * rows + min(area, rows * columns) // 8) * is_cut
-    return n_elements * call.itemsize + masks + _ALLOCATIONS * _GRANULE
+    return of_block + (sizes["top"] + sizes["total"]) * call.itemsize + masks + _ALLOCATIONS * _GRANULE
