@@ -26,7 +26,7 @@ from cqs.jobs.identity import contents_of
 from cqs.masks import Causal, Dense, KeyLengths, Mask, Random
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan
-from cqs.schedule.budget import HeadChoice
+from cqs.schedule.head_choices import HeadChoice
 from cqs.scores import ALiBi, Relative
 from cqs.sources import ShapeInput, open_input
 from cqs.testing import assert_exact, assert_exact_gradients

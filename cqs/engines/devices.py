@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from math import prod
 from queue import SimpleQueue
 from typing import Any
 
@@ -29,7 +30,7 @@ from cqs.worker import TaskResult, Worker
 
 __all__ = ["DeviceEngine"]
 
-_HOST_BYTES = 256 << 20  # bytes of inputs on disk that are read ahead for each device
+_HOST_BYTES = 256 << 20  # for each device: of inputs on disk that are read ahead, and of results that wait
 _MOST_AHEAD = 2  # tasks that one of several devices draws in advance: one is uploaded, one is read
 
 
@@ -71,7 +72,7 @@ class DeviceEngine:
 
     def _run_on_all(self, drawn: "_Drawn", worker: Worker, accept: Accept) -> None:
         """Run the tasks on several devices, each with its own thread, and pass on results in the plan's order."""
-        turns, stop = Turns(accept, drawn.tasks, most_ahead=2 * len(self.devices)), threading.Event()
+        turns, stop = Turns(accept, drawn.tasks, _most_waiting(drawn.plan) * len(self.devices)), threading.Event()
         failures: list[BaseException] = []
         ended: SimpleQueue[None] = SimpleQueue()
         modes = Modes.of_this_thread()
@@ -133,6 +134,13 @@ class DeviceEngine:
                 with timed.timed(result.task.index) if timed is not None and is_merged else nullcontext():
                     pass_on(result)
                 del result  # frees its memory before the next task runs
+
+
+def _most_waiting(plan: Plan) -> int:
+    """Return how many results of a device may wait for their turn. Groups of queries may differ widely in work."""
+    result_bytes = prod(plan.problem.lse_shape) * plan.problem.row_bytes(plan.result_dtype, plan.setting.n_sums)
+    may_wait = plan.completes_each and not plan.setting.keeps_results  # a job would lose them if it is interrupted
+    return max(2, _HOST_BYTES * len(plan) // max(result_bytes, 1)) if may_wait else 2
 
 
 def _renamed(emit: Callable[[Event], object], device_name: str, name: str) -> Callable[[Event], object]:

@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from math import inf, isqrt, prod
+from math import inf, isqrt
 from operator import itemgetter
-from typing import NamedTuple
 
 from cqs.errors import BudgetError
 from cqs.problem import AttentionProblem
@@ -20,20 +19,20 @@ from cqs.quorum import difference_cover, singer_moduli
 from cqs.quorum.finite_field import prime_power
 from cqs.schedule.cost import Rates
 from cqs.schedule.gathered_reads import GatheredReads
+from cqs.schedule.head_choices import HeadChoice, head_choices
 from cqs.schedule.levels import LARGEST, Level, levels_for
 from cqs.schedule.projection import Projection
-from cqs.schedule.settings import Grain, Setting, longest_axis
+from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
+from cqs.schedule.spreading import most_key_parts
 from cqs.schedule.traffic import TaskReads, estimated_reads
 from cqs.units import format_bytes, format_bytes_up, plural
 
 __all__ = [
     "MOST_WORKERS",
     "Candidate",
-    "HeadChoice",
     "best_within",
     "cover_size",
-    "head_choices",
     "of_complete_rows",
     "settings_within",
     "too_small",
@@ -46,14 +45,6 @@ _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as m
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
 _GATHERING_ROWS = (16384, 4096, 1024)  # of tasks that are tried if keys are gathered
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
-_SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
-
-
-class HeadChoice(NamedTuple):
-    """The batch entries and heads of a task; see `Grain`."""
-
-    kv_heads: int | None = None
-    entries: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +86,11 @@ class Candidate(Projection):
         return flops / (Rates.typical(self.setting).flops * self.speed)
 
     @property
+    def n_tasks(self) -> int:
+        """Number of tasks."""
+        return self.workers * n_head_blocks(self.problem, self.grain)
+
+    @property
     def sizes(self) -> TaskSizes:
         """Upper bounds of the sizes of the tasks."""
         return bounded_sizes(self.problem, self.strategy, self.workers, self.size, self.grain, self.setting)
@@ -107,13 +103,15 @@ class Candidate(Projection):
 
 
 def best_within(
-    problem: AttentionProblem, strategies: Sequence[str], workers: int | None, setting: Setting, memory: int
-) -> Candidate | None:
+    problem: AttentionProblem, strategies: Sequence[str], workers: int | None, setting: Setting, memory: int,
+    least_tasks: int = 0,
+) -> Candidate | None:  # fmt: skip
     """Return the candidate that is predicted to be fastest among those that hold at most `memory` bytes, if any does.
 
     Candidates within 1 % of the fastest count as equal, as predictions are no more accurate than that. Of these, the
     one that moves the fewest bytes is taken or, if results are saved, the one with the smallest results. If a CPU reads
     files, the same choice is made among those of that strategy within 5 %, and wins if it moves at most half as much.
+    On a GPU, the result of one task counts as moved once more, since no budget limits its copy on the host.
 
     Parameters
     ----------
@@ -127,6 +125,8 @@ def best_within(
         Resources and options. Its numbers of threads and of tasks in flight are upper limits.
     memory : int
         Memory budget in bytes.
+    least_tasks : int
+        Least number of tasks over all blocks of heads, unless `workers` is given.
     """
     setting = replace(setting, memory=memory)
     flops, gathered = problem.most_flops, GatheredReads.of_plans(problem, setting)
@@ -144,7 +144,7 @@ def best_within(
         groups = _groups(problem, strategy, variant, gathered)
         if all(group[-1].first_within(enough, workers) is None for group in _leanest(problem, groups)):
             continue  # too many threads for this memory
-        for family in (family for group in groups if is_worth_a_try(group) for family in group):
+        for family in (family.with_tasks(least_tasks) for group in groups if is_worth_a_try(group) for family in group):
             least = family.first_within(memory, workers)
             if least is not None:
                 tried = map(family.at, [least] if workers else family.worth_a_try(least, n_at_once))
@@ -158,8 +158,9 @@ def _chosen(timed: list[tuple[float, Candidate]], fastest: float, slack: float) 
     """Return the best of candidates with their seconds; see `best_within`."""
 
     def size(candidate: Candidate) -> tuple[int, int]:
-        traffic = candidate.traffic
-        return traffic.results * candidate.setting.keeps_results, traffic.moved
+        traffic, setting = candidate.traffic, candidate.setting
+        on_host = traffic.results // max(candidate.n_tasks, 1) if setting.is_for_gpu and setting.devices else 0
+        return traffic.results * setting.keeps_results, traffic.moved + on_host
 
     best = min((x for seconds, x in timed if seconds <= _AS_FAST * fastest), key=size)
     least = min((x for seconds, x in timed if seconds <= slack * fastest and x.strategy == best.strategy), key=size)
@@ -172,6 +173,16 @@ class _Family:
 
     choices: Sequence[int]
     at: Callable[[int], Candidate]
+
+    def by_keys(self, most_parts: int) -> "_Family":
+        """Return candidates whose tasks have all queries and a part of the keys, in place of a group of queries."""
+        whole = replace(self.at(1), gathered=None)
+        return _Family(range(2, most_parts + 1), lambda W: replace(whole, workers=W))
+
+    def with_tasks(self, least: int) -> "_Family":
+        """Return those that have at least so many tasks."""
+        first = bisect_left(self.choices, least / max(self.at(1).n_tasks, 1)) if least else 0
+        return replace(self, choices=self.choices[first:]) if first else self
 
     def first_within(self, memory: int, workers: int | None) -> int | None:
         """Return the smallest number of workers that needs at most `memory` bytes, or None.
@@ -220,7 +231,11 @@ def _groups(
     choices, spilling = worker_choices(problem, strategy), _spilling(problem, strategy, setting)
     of_heads = head_choices(problem, setting)
     ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(of_heads, spilling)]
-    return [[_Family(choices, make(heads, level, way)) for heads, way in ways] for level in levels]
+    groups = [[_Family(choices, make(heads, level, way)) for heads, way in ways] for level in levels]
+    needs_tasks = len(setting.devices) > 1 or (setting.is_for_gpu and setting.keeps_results)
+    if needs_tasks and strategy == "tiles" and (n_parts := min(most_key_parts(problem), MOST_WORKERS)) > 1:
+        return [[*(family.by_keys(n_parts) for family in group), *group] for group in groups]
+    return groups
 
 
 def _leanest(problem: AttentionProblem, groups: list[list[_Family]]) -> Iterator[list[_Family]]:
@@ -306,31 +321,6 @@ def worker_choices(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     if strategy == "cqs":
         return [W for W in (1, 3, *singer_moduli(most_workers)) if most_workers >= W]
     return range(1, most_workers + 1)
-
-
-def head_choices(problem: AttentionProblem, setting: Setting) -> list[HeadChoice]:
-    """Return what to try: all batch entries, fewer if they are small, one; then half of its key heads, ..., one."""
-    kv_heads, n_entries = problem.n_kv_heads if problem.n_batch_heads else 1, prod(problem.batch)
-    choices = [HeadChoice(), *(choice for chunk in setting.chunks for choice in _of_chunk(problem, chunk))]
-    if n_entries > 1:
-        flops = 2 * problem.n_heads * problem.n_queries * problem.n_keys * (problem.width + problem.value_width)
-        entries = max(problem.batch) if flops <= _SMALL_ENTRY else 1
-        while entries > 1:
-            choices += [HeadChoice(kv_heads, entries)] if entries < n_entries else []
-            entries = -(-entries // 4)  # each choice takes time to plan
-        choices.append(HeadChoice(kv_heads))
-    while kv_heads > 1:
-        kv_heads = -(-kv_heads // 2)
-        choices.append(HeadChoice(kv_heads))
-    return list(dict.fromkeys(reversed(choices)))[::-1]  # the last one needs the least memory
-
-
-def _of_chunk(problem: AttentionProblem, chunk: tuple[int, ...]) -> list[HeadChoice]:
-    """Return the heads of a chunk, with all, half and a quarter of its batch entries."""
-    if not problem.n_batch_heads:
-        return []
-    kv_heads, axis = -(-chunk[-2] * problem.n_kv_heads // problem.n_heads), longest_axis(problem.batch)
-    return [HeadChoice(kv_heads, 1 if axis is None else -(-chunk[axis] // n)) for n in (1, 2, 4)]
 
 
 def too_small(

@@ -37,8 +37,11 @@ _MASKS_OF_A_TASK = 4  # that are asked in the time that another task takes
 
 
 def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
-    """Return `Grain.gap` if a CPU reads the keys, and a mask may scatter them or differs between heads."""
-    if not setting.is_staged or setting.devices:
+    """Return `Grain.gap` if keys are read, and a mask may scatter them or differs between heads.
+
+    The slots of a device are counted for one run of keys at a time, so it only skips keys at both ends, as of padding.
+    """
+    if not setting.is_staged:
         return None
     rules, gap = outline_of(problem.mask), _GAP_BYTES // max(problem.width * problem.itemsize, 1)
     if rules.is_shared:
@@ -47,6 +50,8 @@ def gap_for(problem: AttentionProblem, setting: Setting) -> int | None:
         n_masks = rules.lead[-1] // problem.n_kv_heads  # of a key head
         times = max(n_masks, _MASKS_OF_A_TASK) if problem.n_queries < _FEW_QUERIES else 1
         is_worth = problem.n_keys >= times * _LEAST_GAPS * gap
+    if setting.devices:
+        return problem.n_keys if is_worth and rules.has_spans and not rules.is_shared else None
     within_a_chunk = setting.key_chunk[-1] - 1 if setting.key_chunk else 0  # such a gap is read anyway
     return max(gap, within_a_chunk) if is_worth else None
 

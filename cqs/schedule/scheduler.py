@@ -13,7 +13,6 @@ from cqs.quorum.choice import MOST_MODULUS
 from cqs.schedule.block_sizes import PANEL
 from cqs.schedule.budget import (
     Candidate,
-    HeadChoice,
     best_within,
     cover_size,
     of_complete_rows,
@@ -24,6 +23,7 @@ from cqs.schedule.call_shape import effort
 from cqs.schedule.chunks import writes_of_chunk
 from cqs.schedule.cut import Cut
 from cqs.schedule.gathering import gap_for
+from cqs.schedule.head_choices import HeadChoice
 from cqs.schedule.lean import lean_plan
 from cqs.schedule.plan import Plan
 from cqs.schedule.resumable import finer_cut
@@ -39,7 +39,7 @@ STRATEGIES = ("auto", "cqs", "tiles", "ring", "tree")
 _FEW_WRITES = 2  # of a chunk of the output, as if one cut goes through each
 _MANY_TASKS = 31  # number of tasks if each must be a small part of the work
 _LONG_FLOPS = 10**13  # about a minute of work for a few CPUs
-_TASK_FLOPS = 500_000_000  # least work of a task, a few milliseconds
+_TASK_FLOPS, _GPU_TASK_FLOPS = 500_000_000, 10**12  # least work of a task, a few milliseconds
 _UNITS_A_CPU = 4  # least number of blocks of rows per CPU, to balance the load
 _LEAST_GROUP = 256  # tokens; with smaller groups the overhead of a kernel call exceeds its computation
 
@@ -258,8 +258,12 @@ class Scheduler:
     ) -> Candidate | None:
         if self.workers is None and self.setting.keeps_results:
             workers = min(self._default_workers(problem), max(problem.n_queries, 1))  # each has a group of queries
-            candidate = best_within(problem, strategies, workers, self.setting, memory)
-            if candidate is not None:  # else a larger number of workers may fit
+            if self.setting.is_for_gpu:  # which would wait for keys that each group of queries needs again
+                n_tasks = max(workers, min(problem.most_flops // _GPU_TASK_FLOPS, _MANY_TASKS))
+                candidate = best_within(problem, strategies, None, self.setting, memory, n_tasks)
+            else:
+                candidate = best_within(problem, strategies, workers, self.setting, memory)
+            if candidate is not None:  # else another number of workers may fit
                 return candidate
         return best_within(problem, strategies, self.workers, self.setting, memory)
 
