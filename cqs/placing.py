@@ -82,7 +82,10 @@ def choose_place(
     if chosen:
         xp = chosen[0].xp
     chosen_kernel, passed_over = choose_kernel(kernel, Request(xp, problem, options.changes_scores, tuple(chosen)))
-    setting = partial(replace, options, kernel=chosen_kernel.name, passed_over=passed_over)
+    setting = partial(
+        replace, options, kernel=chosen_kernel.name, passed_over=passed_over,
+        query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
+    )  # fmt: skip
     if chosen:
         names = numbered(device.name for device in chosen)
         if memory is None:
@@ -95,7 +98,6 @@ def choose_place(
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
     in_place = setting(
         **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
-        query_chunk=source.query_chunk, key_chunk=source.key_chunk, out_chunk=target.chunk,
         has_strided_keys=_is_strided(source.k) or _is_strided(source.v),
     )  # fmt: skip
     return Place(runner, in_place, memory, source, target)

@@ -121,8 +121,7 @@ class Run:
         """Predict the time if tasks share one processor, and the output is written in between."""
         computing, reading = self._computing(rates), self._reading(rates)
         longer, shorter = max(computing, reading), min(computing, reading)
-        writing = (self.moved.spilled + self.moved.written) / rates.bytes
-        writing += decoding_seconds(2 * (self.writes - 1) * self.moved.written, 0, rates)
+        writing = (self.moved.spilled + self.moved.written) / rates.bytes + self._rewriting(rates)
         merging = self.moved.results / rates.merged
         return longer + _BESIDES * shorter + writing + merging + self._n_tasks * self._making
 
@@ -135,14 +134,14 @@ class Run:
         """
         n_devices, n_tasks = len(self.setting.devices), max(self._n_tasks, 1)
         computing = self.flops / n_tasks / (rates.flops / n_devices)
-        reading = self.moved.read / n_tasks / rates.bytes
+        reading = (self._reading(rates) if self.decoded else self.moved.read / rates.bytes) / n_tasks
         first_copy = reading * min(1.0, 3 * self.workers / max(self.reads.slices, 1)) if self.is_streamed else reading
         returning, at_the_end = (self.moved.results + self.moved.written) / rates.bytes, 0.0
         if self.is_summed:
             stays_there = self.setting.sums_on_device
             returning = 0.0 if stays_there else self.moved.results / rates.bytes
             at_the_end = self.moved.results / rates.merged + (1 + stays_there) * self.moved.written / rates.bytes
-        returning /= n_tasks
+        returning, at_the_end = returning / n_tasks, at_the_end + self._rewriting(rates)
         call_seconds = _CALL_SECONDS + _MERGE_SECONDS * (self.is_streamed or self.is_summed)
         thread = reading + returning + self._making + self.reads.calls / self.workers * call_seconds
         n_before = -(-n_tasks // n_devices) - 1  # tasks of one device before its last
@@ -159,6 +158,9 @@ class Run:
         is_alone = setting.has_own_threads and setting.is_one_by_one and self.flops <= SHARED_FLOPS * calls
         call_seconds = _LONE_CALL_SECONDS if setting.has_own_threads and setting.is_one_by_one else _CALL_SECONDS
         return seconds * (setting.threads if is_alone else 1) + calls * call_seconds
+
+    def _rewriting(self, rates: Rates) -> float:
+        return decoding_seconds(2 * (self.writes - 1) * self.moved.written, 0, rates)
 
     def _reading(self, rates: Rates) -> float:
         slices = self.reads.slices * self.blocks if self.setting.is_staged else 0

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from itertools import product, takewhile
-from math import inf
+from math import inf, prod
 from operator import itemgetter
 from typing import TypeVar
 
@@ -14,20 +14,15 @@ from cqs.errors import BudgetError
 from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan, Scheduler, Setting
-from cqs.schedule.budget import (
-    MOST_WORKERS,
-    HeadChoice,
-    head_choices,
-    settings_within,
-    worker_choices,
-)
+from cqs.schedule.budget import MOST_WORKERS, settings_within, worker_choices
+from cqs.schedule.head_choices import HeadChoice, head_choices
 from cqs.schedule.lean import SMALL_BYTES, fewest_heads
 from cqs.schedule.local import LocalCut, Reach, local_choices
 from cqs.schedule.plan_cache import cached, cached_plan
 from cqs.schedule.teams import tasks_in_flight
 from cqs.second_pass.candidate import BLOCK_COSTS, PassCandidate
 from cqs.sources import Input, InputSource, cached_bytes
-from cqs.sources.source import chunk_of
+from cqs.sources.source import chunk_of, planned_chunk
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
 __all__ = ["budget_beside", "fastest_within", "plan_without_budget"]
@@ -143,9 +138,10 @@ def _with_fewer_heads(plan: Plan, like: PassCandidate, inputs: Mapping[str, Inpu
 def _with_chunks(setting: Setting, inputs: Mapping[str, Input]) -> Setting:
     """Return a setting that knows how the inputs are stored."""
     read, source = inputs.values(), InputSource(inputs["q"], inputs["k"], inputs.get("v", inputs["k"]))
+    of_rows = (planned_chunk(x) for name, x in inputs.items() if name not in ("k", "v"))
     return replace(
         setting, read_bytes=max(x.read_bytes for x in read), cached_bytes=cached_bytes(read),
-        query_chunk=source.query_chunk, key_chunk=source.key_chunk,
+        query_chunk=max(of_rows, key=prod), key_chunk=source.key_chunk,
     )  # fmt: skip
 
 

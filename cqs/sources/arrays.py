@@ -1,19 +1,23 @@
 """Arrays in memory, as inputs and as outputs."""
 
 from dataclasses import dataclass, field
-from math import prod
+from math import inf, prod
 
+import numpy as np
 from array_api_compat import is_cupy_array
 
 from cqs.backend.allocation import empty
 from cqs.backend.arrays import can_replace, dtype_of, is_writeable, may_overlap, namespace_of, overlaps_itself
 from cqs.errors import OptionError
+from cqs.machine import total_memory
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.sources.output import check_output, steps
 from cqs.types import Array, DType, HeadIndex
 
 __all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "check_writeable", "refuse_overlap"]
+
+_ARRAYS = 4  # that share the memory of the machine: q, k, v and the output
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -36,6 +40,15 @@ class ArrayInput:
     def dtype(self) -> DType:
         """The dtype of the array."""
         return self.array.dtype
+
+    @property
+    def is_swept(self) -> bool:
+        """Whether the heads of a token are side by side, in what may be a map of a file too large to stay in memory."""
+        x = self.array
+        if not isinstance(x, np.ndarray) or not 0 < x.strides[-3] < x.strides[-2] or min(x.shape[-3:-1]) <= 1:
+            return False
+        is_large = _ARRAYS * x.shape[-2] * x.strides[-2] > (total_memory() or inf)  # in each batch entry
+        return is_large and not (x.base if isinstance(x.base, np.ndarray) else x).flags.owndata
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> Array:
         """Return a view of some tokens, of some heads or all heads."""

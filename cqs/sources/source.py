@@ -17,7 +17,7 @@ from cqs.sources.npy import NpyInput
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of", "read_group"]
+__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of", "planned_chunk", "read_group"]
 
 
 @runtime_checkable
@@ -145,12 +145,12 @@ class InputSource:
     @property
     def query_chunk(self) -> tuple[int, ...]:
         """Shape of the chunks of the queries; see `Setting`."""
-        return chunk_of(self.q)
+        return planned_chunk(self.q)
 
     @property
     def key_chunk(self) -> tuple[int, ...]:
         """Shape of the chunks of the keys, or of the values if these are larger; see `Setting`."""
-        chunks = filter(None, (chunk_of(x, self.q.shape[-3]) for x in (self.k, self.v)))
+        chunks = filter(None, (planned_chunk(x, self.q.shape[-3]) for x in (self.k, self.v)))
         return max(chunks, key=prod, default=())
 
     def close(self) -> None:
@@ -180,6 +180,13 @@ def chunk_of(x: Any, n_heads: int | None = None) -> tuple[int, ...]:
         return ()
     *batch, heads, tokens, _ = (max(min(int(size), n), 1) for size, n in zip(chunk, x.shape, strict=True))
     return *batch, heads * max((n_heads or 0) // x.shape[-3], 1), tokens
+
+
+def planned_chunk(x: Input, n_heads: int | None = None) -> tuple[int, ...]:
+    """Return `chunk_of`; or all heads of a token, if to read some would sweep over a file that does not stay cached."""
+    if type(x) is ArrayInput and x.is_swept:
+        return *(1 for _ in x.shape[:-3]), n_heads or x.shape[-3], 1
+    return chunk_of(x, n_heads)
 
 
 class ArraySource(InputSource):
