@@ -3,13 +3,16 @@
 import numbers
 import operator
 import os
+import re
+from typing import Any
 
 import numpy as np
 
-from cqs.errors import BackendError, CQSError, OptionError
+from cqs.errors import BackendError, CQSError, OptionError, ShapeError
 
 __all__ = [
     "as_index",
+    "check_axis_names",
     "check_inputs",
     "check_listener",
     "check_names",
@@ -118,6 +121,24 @@ def check_places(**arrays: object) -> None:
             getattr(x, "shape", None)
         except Exception as error:  # raised by h5py, for example
             raise OptionError.of(name, "be in a file that is open", str(error), "open it again") from None
+
+
+def check_axis_names(q: object, k: object, mask: object, **others: object) -> None:
+    """Refuse arrays of xarray that have an axis of q in another place. Axes are matched by position, not by name."""
+    if not (of_q := _axis_names(q)):
+        return
+    of_pairs = *of_q[:-1], *(_axis_names(k)[-2:-1] or [None])
+    for name, x in {"k": k, "mask": mask, **others}.items():
+        due, got = of_pairs if name == "mask" else of_q, _axis_names(x)
+        if any(a != b and a in due and a is not None for a, b in zip(got[::-1], due[::-1], strict=False)):
+            rule = f"have its axes in the order {due}, as they are matched by position"
+            raise ShapeError.of(name, rule, got, "use `transpose` and `expand_dims`, or `rename` if the order is right")
+
+
+def _axis_names(x: Any) -> tuple[object, ...]:
+    """Return the `dims` of an array of xarray, with None for made-up names such as "dim_0"; else ()."""
+    names = getattr(x, "dims", ()) if type(x).__module__.startswith("xarray.") else ()
+    return tuple(None if re.fullmatch(r"(phony_)?dim_\d+", str(name)) else name for name in names)
 
 
 def check_names(**options: object) -> None:

@@ -14,7 +14,7 @@ import xarray as xr
 import zarr
 
 import cqs
-from cqs.errors import BackendError, OptionError, SourceError
+from cqs.errors import BackendError, OptionError, ShapeError, SourceError
 from cqs.sources import SliceInput
 
 pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata")
@@ -146,3 +146,38 @@ def test_a_worker_does_not_wait_for_the_pool_of_dask_which_a_fork_empties(opened
     received = sent(opened(group))
     with dask.config.set(pool=gone):
         np.testing.assert_array_equal(received.read(None, 3, 9), X[:, 3:9])
+
+
+def test_a_small_mask_is_loaded(opened: Any, tmp_path: Path) -> None:
+    xr.Dataset({"x": (("query", "key"), np.tri(50, dtype=bool))}).to_zarr(tmp_path / "mask.zarr")
+    np.testing.assert_array_equal(cqs.masks.Dense(opened(tmp_path / "mask.zarr") > 0).array, np.tri(50))
+
+
+def test_a_lazy_bias_is_told_to_be_computed() -> None:
+    with pytest.raises(BackendError, match=r"give `bias.compute\(\)`"):
+        cqs.attention(da.from_array(X), X, X, bias=da.zeros((50, 50), dtype=X.dtype))
+
+
+def named(axes: str, dtype: type = float) -> xr.DataArray:
+    """Return an array whose axes are all equally long, so that only their names can be wrong."""
+    return xr.DataArray(np.ones((3,) * len(axes), dtype), dims=list(axes))
+
+
+@pytest.mark.parametrize(("name", "axes"), [("k", "hbsd"), ("k", "bhds"), ("mask", "st"), ("mask", "bts")])
+def test_axes_whose_names_are_in_another_order_are_refused(name: str, axes: str) -> None:
+    x, lse = named("bhtd"), np.zeros((3, 3, 3))
+    given = {"q": x, "k": named("bhsd"), name: named(axes, bool if name == "mask" else float)}
+    for function, more in (
+        (cqs.attention, {"v": x}),
+        (cqs.attention_map, {}),
+        (cqs.attention_backward, {"dout": x, "v": x, "out": x, "lse": lse}),
+    ):
+        with pytest.raises(ShapeError, match=f"`{name}` must have its axes in the order"):
+            function(**given, **more)
+
+
+def test_axes_may_have_other_names_or_none() -> None:
+    for keys, pairs in ("bgsd", "ts"), ("bhtd", "tu"), ("bhtd", "ut"), ("wxyz", "bhts"):
+        assert cqs.attention(named("bhtd"), named(keys), named(keys), mask=named(pairs, bool)).all()
+    x = xr.DataArray(np.ones((3, 3, 3)))
+    assert cqs.attention(x, x, x, mask=xr.DataArray(np.tri(3, dtype=bool))).all()

@@ -98,7 +98,8 @@ def namespace_of(**arrays: Array) -> Namespace:
             namespace, first_place = xp, place
         elif xp is not namespace:
             rule = f"be of the same library as `{first}`, {_library(reference)}"
-            raise BackendError.of(name, rule, _library(array), "convert one of them; nothing is moved silently")
+            remedy = f"give `{name}.compute()`" if _library(array) == "dask" else "convert one of them"
+            raise BackendError.of(name, rule, _library(array), f"{remedy}; nothing is moved silently")
         elif place != first_place:
             rule = f"be on the device of `{first}`, {first_place}"
             raise BackendError.of(name, rule, place, "move one of them; nothing is moved silently")

@@ -24,7 +24,7 @@ from cqs.backward.large_scores import corrected
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
-from cqs.checks import check_inputs, check_names, check_places, true_or_false
+from cqs.checks import check_axis_names, check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
@@ -219,6 +219,7 @@ def attention_backward(
     reported = reporting(progress, on_event)
     check_inputs(dout=dout, q=q, k=k, v=v, out=out)
     check_places(dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse)
+    check_axis_names(q, k, mask, v=v, out=out, dout=dout)
     check_names(kernel=kernel, strategy=strategy)
     dout, q, k, v, out, lse, dlse, numbers, scale, softcap = without_gradients(
         dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias), scale=scale, softcap=softcap

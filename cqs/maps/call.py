@@ -13,7 +13,7 @@ import cqs.api
 from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
-from cqs.checks import check_inputs, check_names, check_places
+from cqs.checks import check_axis_names, check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
@@ -144,6 +144,7 @@ def attention_map(
     reported = reporting(progress, on_event)
     check_inputs(q=q, k=k)
     check_places(q=q, k=k, lse=lse)
+    check_axis_names(q, k, mask)
     check_names(kernel=kernel, strategy=strategy)
     q, k, lse, numbers, sink_logits, scale, softcap = without_gradients(
         q=q, k=k, lse=lse, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap

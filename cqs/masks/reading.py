@@ -45,7 +45,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     if is_traced(array):
         raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
     is_lazy = _is_large_and_lazy(array)
-    if hasattr(array, "to_numpy") and getattr(array, "chunks", None) is None and not is_lazy:  # pandas, Polars, xarray
+    if hasattr(array, "to_numpy") and not is_lazy:  # pandas, Polars, xarray
         array = array.to_numpy()
     if hasattr(array, "toarray"):
         rule, remedy = "have a value for every pair", "give `x.toarray()`"
