@@ -124,3 +124,21 @@ def test_compiled_loops_compute_missing_values_and_padding(
     v.flags.writeable = k.flags.writeable = False
     assert all(map(np.array_equal, results(), expected))
     assert np.isnan(v[:, ~KNOWN]).all()  # only copies are cleared
+
+
+@pytest.mark.parametrize("name", ["alone", "causal", "twice, and a window", "with documents"])
+def test_array_code_hides_whole_columns_without_evaluating_pairs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    mask, runs = MASKS[name].bind((), 1, N, N), (range(50, 250), range(400, 700))
+    region, pieces = Region(runs, runs, mask, frozenset({(1, 0)})), [range(10, 90), range(120, 480)]
+    expected = np.hstack([region.evaluated(range(500), piece) for piece in pieces])
+    monkeypatch.setattr(Dense, "block", None)
+    np.testing.assert_array_equal(region.visible(range(500), pieces), expected)
+
+
+@pytest.mark.parametrize("name", MASKS)
+def test_array_code_is_exact(name: str) -> None:
+    (q, k, v, dout), mask = np.random.default_rng(0).standard_normal((4, 4, N, 8), np.float32), MASKS[name]
+    out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True, kernel="numpy", workers=3)
+    assert_exact(out, q, k, v, lse=lse, mask=mask)
+    gradients = cqs.attention_backward(dout, q, k, v, out, lse, mask=mask, kernel="blockwise")
+    assert_exact_gradients(gradients, dout, q, k, v, mask=mask)

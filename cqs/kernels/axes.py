@@ -54,6 +54,13 @@ class Axes:
         """Return the index of the run that each row belongs to."""
         return np.searchsorted(self._query_ends, rows, side="right")
 
+    def keys_of(self, pieces: Sequence[range]) -> tuple[Integers, Integers]:
+        """Return the token number of each column of a block, and the index of its run."""
+        columns = np.concatenate([np.arange(piece.start, piece.stop) for piece in pieces])
+        runs, (starts, sizes) = np.searchsorted(self._key_ends, columns, side="right"), self.key_starts
+        columns += (starts + sizes - self._key_ends)[runs]
+        return columns, runs
+
     def query_runs(self, rows: range) -> Iterator[tuple[int, range]]:
         """Split rows at the ends of runs; yield (index of the run, part) pairs."""
         return ((number, part) for number, part, _ in self._of_rows(rows))
@@ -61,6 +68,10 @@ class Axes:
     def key_runs(self, columns: range) -> Iterator[tuple[range, range]]:
         """Split columns at the ends of runs; yield (part, its token numbers) pairs."""
         return ((part, tokens) for _, part, tokens in _overlaps(self.keys, self._key_ends, columns))
+
+    def key_tokens(self, pieces: Sequence[range]) -> list[range]:
+        """Return the runs of tokens in the columns of a block."""
+        return [run for piece in pieces for _, run in self.key_runs(piece)]
 
     def rectangles(
         self, rows: range, pieces: Sequence[range]

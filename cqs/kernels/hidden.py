@@ -98,7 +98,7 @@ def hide(scores: Floats, hidden: Booleans | Literal[True]) -> None:
         return
     *_, n_rows, n_columns = hidden.shape
     for cut in even_cuts(n_rows, max(2 * pairs_at_once(n_rows) // n_columns, 1)):  # within `mask_bytes`
-        rows = ..., slice(cut.start, cut.stop), slice(None)
+        rows = ..., slice(cut.start, cut.stop if n_rows > 1 else None), slice(None)  # one row stands for all
         np.fmin(scores[rows], hidden[rows] * scores.dtype.type(-np.inf), out=scores[rows])  # 0 times -inf is NaN
 
 

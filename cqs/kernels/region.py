@@ -26,6 +26,7 @@ from cqs.kernels.hidden import (
     window_of,
 )
 from cqs.masks import Coverage, Mask, NoMask
+from cqs.masks.of_keys import split_off_keys
 from cqs.masks.runs import MOST_GAP, merged
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle
@@ -204,11 +205,18 @@ class Region(Axes):
         Yields
         ------
         window : tuple
-            Index of the rectangle in the scores, `(..., rows, columns)`.
+            Index of the rectangle in the scores, `(..., rows, columns)`. Rectangles may overlap.
         hidden : NumPy array of bool, or True
-            Which scores of the window are hidden, `(rows, columns)`; True for all of them.
+            Which scores of the window are hidden, `(rows, columns)` or `(1, columns)`; True for all of them.
         """
         n_columns = sum(map(len, pieces))
+        if n_columns and not self.mask.has_edges and self._keys_apart is not None:
+            arrays, rest = self._keys_apart
+            yield from rest.hidden(rows, pieces)
+            seen = [np.concatenate([x[run.start : run.stop] for run in self.key_tokens(pieces)]) for x in arrays]
+            if (hidden := ~np.logical_and.reduce(seen)).any():
+                yield window_of((0, 0), rows, range(n_columns)), hidden[None]
+            return
         if n_columns and (is_scattered(self.mask, len(rows)) or is_narrow(self.mask, len(rows), n_columns)):
             yield from self._hidden_by_pairs(rows, pieces)
             return
@@ -224,7 +232,7 @@ class Region(Axes):
         """Yield the steps of `change`."""
         if self.scores is not None and rows and any(pieces):
             queries = [tokens for _, _, tokens in self._of_rows(rows)]
-            yield Change((...,), self.scores, queries, [run for piece in pieces for _, run in self.key_runs(piece)])
+            yield Change((...,), self.scores, queries, self.key_tokens(pieces))
 
     def hide(self, xp: Namespace, scores: Array, rows: range, pieces: Sequence[range]) -> None:
         """Set the hidden scores of a block to -inf, in place, whatever they were. Any library."""
@@ -333,10 +341,7 @@ class Region(Axes):
         return self.mask.classify(queries, keys) if self._is_run_masked(i) else Coverage.FULL
 
     def _hidden_by_pairs(self, rows: range, pieces: Sequence[range]) -> Iterator[Hidden]:
-        keys = np.concatenate([np.arange(piece.start, piece.stop) for piece in pieces])
-        runs = np.searchsorted(self._key_ends, keys, side="right")
-        starts, sizes = self.key_starts
-        keys += (starts + sizes - self._key_ends)[runs]  # from columns to tokens
+        keys, runs = self.keys_of(pieces)
         for i, part, queries in self._of_rows(rows):
             yield from hidden_by_pairs(self.mask, part.start - rows.start, queries, keys, self.owned[i, runs])
 
@@ -351,6 +356,12 @@ class Region(Axes):
     def cached_columns(self) -> BoundedCache[range]:
         """The columns that some blocks of rows have been found to see, for the other heads."""
         return self._caches.columns
+
+    @lazy_property
+    def _keys_apart(self) -> tuple[list[Booleans], "Region"] | None:
+        """The arrays of `split_off_keys`, and the region under the rest of the mask, if that has only rules."""
+        arrays, rest = split_off_keys(self.mask)
+        return (arrays, Region(self.queries, self.keys, rest, self.foreign)) if arrays and rest.has_edges else None
 
     @lazy_property
     def _caches(self) -> _Caches:

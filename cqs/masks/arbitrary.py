@@ -1,7 +1,7 @@
 """Arbitrary masks, given as arrays or functions. They may differ between batch entries and heads."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import Any
@@ -128,6 +128,9 @@ class Dense(Deferrable, EvaluatedMask):
         of_axes = zip((rows, cols), self.array.strides[-2:], strict=True)
         rows, cols = (part if stride else part[:1] for part, stride in of_axes)  # one of a broadcast axis is enough
         return self._evaluated(rows, cols, math.inf)
+
+    def _columns_seen(self, rows: range, cols: range) -> Iterator[tuple[int, Booleans]]:
+        return Mask._columns_seen(self, rows if self.array.strides[-2] else rows[:1], cols)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the pairs. Only for an array without batch entries and heads."""

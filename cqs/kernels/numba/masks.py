@@ -4,18 +4,18 @@ The rest of the mask, such as a window, then has simple tables. Otherwise each p
 """
 
 from dataclasses import replace
-from math import prod
 
 import numpy as np
 
 from cqs.kernels.region import Region
-from cqs.masks import And, Coverage, Dense, Mask
+from cqs.masks import And, Coverage
 from cqs.masks.algebra import intersection
+from cqs.masks.of_keys import parts_of, split_off_keys
 from cqs.masks.random_pairs import RandomPairs
 from cqs.scores import Scores
 from cqs.types import Booleans
 
-__all__ = ["parts_of", "without_hidden_keys", "without_idle_rules", "without_random_pairs"]
+__all__ = ["without_hidden_keys", "without_idle_rules", "without_random_pairs"]
 
 _NO_KEYS = np.empty(0, bool)
 
@@ -25,18 +25,13 @@ def without_hidden_keys(region: Region) -> tuple[Region, Booleans]:
 
     The flags, one for each column, are empty if there are no such parts.
     """
-    if region.mask.has_edges or prod(region.mask.lead) != 1:
+    arrays, rest = split_off_keys(region.mask)
+    if not arrays:
         return region, _NO_KEYS
-    seen, rest, parts = np.ones(region.n_columns, bool), [], parts_of(region.mask)
-    for part in parts:
-        if type(part) is Dense and part.array.size and part.array.strides[-2] == 0:
-            of_keys = part.array.reshape(part.array.shape[-2:])[0]
-            seen &= np.concatenate([of_keys[keys.start : keys.stop] for keys in region.keys])
-        else:
-            rest.append(part)
-    if len(rest) == len(parts):
-        return region, _NO_KEYS
-    return replace(region, mask=intersection(rest)), np.logical_not(seen, out=seen)
+    seen = np.ones(region.n_columns, bool)
+    for of_keys in arrays:
+        seen &= np.concatenate([of_keys[keys.start : keys.stop] for keys in region.keys])
+    return replace(region, mask=rest), np.logical_not(seen, out=seen)
 
 
 def without_idle_rules(region: Region) -> Region:
@@ -59,8 +54,3 @@ def without_random_pairs(region: Region) -> tuple[Region, RandomPairs | None]:
             rest = intersection(parts[:n] + parts[n + 1 :])
             return replace(region, mask=rest, scores=region.scores or Scores()), part
     return region, None
-
-
-def parts_of(mask: Mask) -> list[Mask]:
-    """Return the masks that a mask is the intersection of."""
-    return [part for part in (mask.parts() if isinstance(mask, And) else [mask]) if not part.hides_nothing]
