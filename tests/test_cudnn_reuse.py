@@ -10,9 +10,9 @@ from test_cudnn_kernel import CASES, Case, check, computed, cudnn  # noqa: F401
 
 import cqs
 from cqs.kernels import KeyChunk, Region, cudnn_graphs
-from cqs.kernels.by_coverage import Shape
+from cqs.kernels.by_coverage import Shape, cut_by_coverage
 from cqs.kernels.cudnn import attend
-from cqs.masks import Causal
+from cqs.masks import Causal, Documents, KeyLengths
 from cqs.testing import assert_exact
 
 
@@ -121,3 +121,27 @@ def test_rows_that_are_far_apart_are_copied(cupy: ModuleType, monkeypatch: pytes
     x = cupy.asarray(np.ones((2, 4, 64, 16), np.float16))
     views = x, x[:, :1, :1], x[:, :, :1], x[:, :, ::32]
     assert [cudnn_graphs._readable(cupy, view) is view for view in views] == [True, True, False, False]
+
+
+def test_decoding_and_padded_batches_build_no_graphs_unless_asked_to(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
+    q, k, v = Case(batch=(3,)).arrays()
+    for queries, mask in (q[..., :1, :], None), (q, KeyLengths([40, 7, 23])):
+        assert_exact(cqs.attention(queries, k, v, mask=mask, backend="cupy"), queries, k, v, mask=mask)
+    assert not cudnn.graphs
+    cqs.attention(q, k, v, mask=mask, backend="cupy", kernel="cudnn")
+    assert len(cudnn.graphs) == 3
+
+
+def test_long_calls_are_worth_a_graph_for_each_length(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
+    k = 2, 8, 100_000, 128
+    for q, mask in ((2, 32, 1, 128), None), (k, KeyLengths([100_000, 5])):
+        assert cqs.plan(q, k, k, dtype="float16", mask=mask, backend="cupy").setting.kernel == "cudnn"
+
+
+@pytest.mark.parametrize("n_documents", [12, 50])
+def test_unequal_documents_get_graphs_by_their_work_and_not_by_their_share(n_documents: int) -> None:
+    lengths = list(range(1000 - n_documents, 1000))
+    n = sum(lengths)
+    cut = cut_by_coverage(Region.whole(n, n, Documents(lengths)), [n], graph_pairs=997**2)
+    assert [len(part.rows) for part in cut.parts] == [997, 998, 999]
+    assert [rest.rows for rest in cut.rest] == [range(sum(lengths[:-3]))]

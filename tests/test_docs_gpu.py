@@ -159,6 +159,7 @@ def test_the_page_has_every_reason_and_no_other(monkeypatch: pytest.MonkeyPatch)
         fake_cudnn.install(monkeypatch, *versions)
         found.add(missing())
     fake_cudnn.install(monkeypatch)
+    found.add(reason(np.stack([HALF, HALF]), mask=cqs.masks.KeyLengths([3, 5])))
     assert cudnn_missing(widths=(256, 256)) is None
     found.add(str(cudnn_missing(widths=(128, 256))))
     monkeypatch.setattr(fake_cupy.devices, "CAPABILITY", (7, 5))

@@ -116,3 +116,7 @@ def test_the_last_block_of_batch_entries_allocates_no_more_than_the_others(n_tok
     call = CallShape(40, 4, 1, n_tokens, n_tokens, 64, 64, 4, True, True)
     for fewer in (replace(call, batch=n) for n in range(1, 41)):
         assert 4 * sum(buffer_sizes(fewer, gemm_block(fewer, 64 << 20)).values()) <= gemm_bytes(call, 64 << 20)
+
+
+def test_gpus_with_a_head_each_do_not_get_many_shapes_for_a_small_gain() -> None:
+    assert planned((32, 1 << 20, 128), (8, 1 << 20, 128), 8, mask=cqs.masks.Causal()).workers <= 4

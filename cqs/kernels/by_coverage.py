@@ -21,7 +21,7 @@ from cqs.types import Booleans, Integers
 
 __all__ = ["CoverageCut", "Part", "Rest", "Shape", "cut_by_coverage", "part_of"]
 
-_MOST_GRAPHS = 32  # a graph is only worthwhile for at least 1/32 of a rectangle's visible pairs
+_MOST_GRAPHS = 32  # a graph is worthwhile for 1/32 of a rectangle's visible pairs
 _FEW, _LEAST_PAIRS = 8, 1 << 16  # with more than 8 groups of parts in a rectangle, each needs 2^16 visible pairs
 _MOST_CHANGES = 256  # jumps of edges; with more, parts must be large enough on average
 _LEAST_SQUARE = 1 << 15  # columns; computing a square of this size takes much longer than launching it
@@ -104,7 +104,7 @@ class _Knots(NamedTuple):
         return (stop, first_edges, last_edges) if ((step == 0) | (step == 1)).all() else (row, first_edges, first_edges)
 
 
-def cut_by_coverage(region: Region, sizes: Sequence[int]) -> CoverageCut:
+def cut_by_coverage(region: Region, sizes: Sequence[int], graph_pairs: float = 0) -> CoverageCut:
     """Cut a region into parts of the four shapes and a rest.
 
     Parameters
@@ -113,20 +113,23 @@ def cut_by_coverage(region: Region, sizes: Sequence[int]) -> CoverageCut:
         Region whose heads all share the mask.
     sizes : sequence of int
         Number of columns in each of the concatenated arrays; the columns of a part lie in one of them.
+    graph_pairs : float, optional
+        Number of visible pairs that are worth a graph in a rectangle with many shapes, as of unequal documents.
+        Otherwise, a shape needs 1/32 of the visible pairs of its rectangle.
 
     Notes
     -----
     O(rows) for each rectangle that is partly visible, O(1) for the others. Rows are processed in batches, and only
     those where an edge changes its movement are kept. If the mask has no edges, such as an array or a function,
-    rectangles that are partly visible are left to the other kernel as a whole. The cut depends on the region and
-    `sizes` alone, so the same call always sums in the same order.
+    rectangles that are partly visible are left to the other kernel as a whole. The cut depends on the
+    arguments alone, so the same call always sums in the same order.
     """
     parts: list[Part] = []
     rest: defaultdict[tuple[int, int], list[range]] = defaultdict(list)
     first = 0
     for i, queries in enumerate(region.queries):
         for segment in _segments(region, i, sizes) if queries else ():
-            for part in _cut_rectangle(region, queries, segment, first):
+            for part in _cut_rectangle(region, queries, segment, first, graph_pairs):
                 if isinstance(part, Part):
                     parts.append(part)
                 else:
@@ -173,7 +176,9 @@ def _segments(region: Region, i: int, sizes: Sequence[int]) -> list[_Segment]:
     return segments
 
 
-def _cut_rectangle(region: Region, queries: range, segment: _Segment, first: int) -> Iterator[Part | range]:
+def _cut_rectangle(
+    region: Region, queries: range, segment: _Segment, first: int, graph_pairs: float
+) -> Iterator[Part | range]:
     """Yield the parts of a rectangle, and the rows that are left over; `first` is its first row."""
     rows, (columns, tokens) = range(first, first + len(queries)), segment
     coverage = region.mask.classify(queries, tokens) if region.is_masked else Coverage.FULL
@@ -187,7 +192,7 @@ def _cut_rectangle(region: Region, queries: range, segment: _Segment, first: int
             yield rows
             return
         row, column = rows.start - queries.start, columns.start - tokens.start  # offsets from token numbers
-        for group, is_worth_it in _worth_it(list(_groups(knots, queries))):
+        for group, is_worth_it in _worth_it(list(_groups(knots, queries)), graph_pairs):
             if is_worth_it:
                 yield from (Part(_moved(part.rows, row), _moved(part.columns, column), part.shape) for part in group)
             else:
@@ -248,7 +253,7 @@ def _edges(mask: Mask, queries: range, keys: range) -> Iterator[Integers]:
         yield np.sort(edges, axis=1)
 
 
-def _worth_it(groups: list[list[Part]]) -> Iterator[tuple[list[Part], bool]]:
+def _worth_it(groups: list[list[Part]], graph_pairs: float) -> Iterator[tuple[list[Part], bool]]:
     """Yield each group of parts, and whether it is worth its own kernel calls and graphs."""
 
     def kinds(group: list[Part]) -> tuple[tuple[int, int, Shape], ...]:
@@ -259,8 +264,9 @@ def _worth_it(groups: list[list[Part]]) -> Iterator[tuple[list[Part], bool]]:
     for group, n_pairs in zip(groups, pairs, strict=True):
         of_kind[kinds(group)] += n_pairs
     is_few = len(groups) <= _FEW
+    least = graph_pairs if graph_pairs and len(of_kind) > _FEW else sum(pairs) / _MOST_GRAPHS
     for group, n_pairs in zip(groups, pairs, strict=True):
-        yield group, of_kind[kinds(group)] * _MOST_GRAPHS >= sum(pairs) and (is_few or n_pairs >= _LEAST_PAIRS)
+        yield group, of_kind[kinds(group)] >= least and (is_few or n_pairs >= _LEAST_PAIRS)
 
 
 def _joined_parts(parts: Sequence[Part], ends: set[int]) -> Iterator[Part]:

@@ -15,12 +15,16 @@ from cqs.kernels.cudnn_repair import Repair
 from cqs.kernels.region import Region
 from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
+from cqs.schedule.call_shape import effort
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Namespace
 
-__all__ = ["attend", "refusal"]
+__all__ = ["attend", "drawback", "refusal"]
 
 _WIDEST = 256  # largest head width
+_FEW_QUERIES = 8  # of a step of decoding, also with drafted tokens
+_CALL_FLOPS = 10**10  # that the gemm kernel computes in the time that Python takes for a call
+_GRAPH_FLOPS = 5 * 10**11  # the same for a graph of 0.1 s, if a few calls use it
 _SMALL, _JOINED = 4, 32  # in blocks: most bytes of a chunk that is concatenated with others, and of all such chunks
 
 
@@ -44,6 +48,16 @@ def refusal(request: Request) -> str | None:
     widths = p.width, p.value_width
     reasons = (cudnn_graphs.missing(n, widths) for n in numbers or [None])  # all devices use the same kernel
     return next((reason for reason in reasons if reason is not None), None)
+
+
+def drawback(request: Request) -> str | None:
+    """Return a reason to avoid cuDNN if calls are short and differ in length, as in decoding and in padded batches."""
+    p = request.problem
+    n_calls = prod(p.mask.lead)
+    n_rows, width = p.n_heads // p.n_kv_heads * p.n_queries, p.width + p.value_width
+    is_short = effort(prod(p.batch) * p.n_kv_heads, n_rows, p.n_keys, width) <= n_calls * _CALL_FLOPS
+    lengths_vary = n_calls > 1 or p.n_queries <= _FEW_QUERIES < p.n_keys
+    return "would build a graph for each length" if is_short and lengths_vary else None
 
 
 def attend(
@@ -93,7 +107,7 @@ def attend(
     finite. cuDNN never reads keys that no query of a part sees, such as padding.
     """
     xp = namespace_of(q=q)
-    *batch, H, T, _ = q.shape
+    *batch, H, T, D = q.shape
     E = chunks[0].v.shape[-1]
     region = region or Region.whole(T, sum(chunk.k.shape[-2] for chunk in chunks))
     if region.scores is not None:
@@ -105,7 +119,8 @@ def attend(
         is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `_side_by_side`
         q = _side_by_side(xp, [q]) if is_bundled else q
         total = _Total.of(xp, q, E)
-        cut = cut_by_coverage(region, [chunk.k.shape[-2] for chunk in chunks])
+        graph_pairs = _GRAPH_FLOPS / max(2 * prod(batch) * H * (D + E), 1)
+        cut = cut_by_coverage(region, [chunk.k.shape[-2] for chunk in chunks], graph_pairs)
         cut_off = [part.columns for part in cut.parts if part.shape is not Shape.FULL]
         repair = Repair(_columns(chunks, merged(cut_off))) if total.out.size and cut_off else None
         for part in cut.parts if total.out.size else ():

@@ -40,6 +40,8 @@ class Kernel:
     round_into : function
         Function that rounds results, its second argument, into an array of fewer bits, faster than their library does.
         It returns False if it cannot.
+    drawback : function
+        Function like `refusal`, whose reason only keeps `kernel="auto"` from choosing the kernel.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Kernel:
     refusal: Callable[[Request], str | None] = lambda request: None
     merge: Merge = merge_into
     round_into: Callable[[Array, Array], bool] = narrowing.round_into
+    drawback: Callable[[Request], str | None] = lambda request: None
 
 
 # the gemm kernel computes the masks that cuDNN does not support
@@ -61,7 +64,7 @@ _TABLE = (
         "numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba_merging.merge_into, numba_narrowing.round_into
     ),
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
-    Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal),  # float16 and bfloat16 only
+    Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal, drawback=cudnn.drawback),  # 16 bits only
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores
     Kernel("blockwise", blockwise.attend),  # any library, without a T x S array
     Kernel("reference", reference.attend),  # the plain formula
@@ -89,14 +92,14 @@ def merge_for(attend: Attend) -> Merge:
 
 
 def choose_kernel(name: str, request: Request) -> tuple[Kernel, tuple[tuple[str, str], ...]]:
-    """Return the kernel with this name, or for "auto" the first one in the table that can compute the request.
+    """Return the kernel with this name, or for "auto" the first one in the table that suits the request.
 
     Returns
     -------
     Kernel
         The chosen kernel.
     tuple of (str, str)
-        Kernels that were passed over: the name of each, and why it cannot compute the request. Empty if the kernel was
+        Kernels that were passed over: the name of each, and why it does not suit the request. Empty if the kernel was
         requested by name.
 
     Raises
@@ -107,7 +110,7 @@ def choose_kernel(name: str, request: Request) -> tuple[Kernel, tuple[tuple[str,
     if name == "auto":
         passed_over: list[tuple[str, str]] = []
         for kernel in (kernel for kernel in _TABLE if kernel.takes(request.xp)):
-            refusal = kernel.refusal(request)
+            refusal = kernel.refusal(request) or kernel.drawback(request)
             if refusal is None:
                 return kernel, tuple(passed_over)
             passed_over.append((kernel.name, refusal))

@@ -42,6 +42,7 @@ __all__ = [
 MOST_WORKERS = 1_000_000
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
+_GRAPH_SECONDS = 0.01  # for the graphs of a task: about three of 0.1 s, which the 30 layers of a model share
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
 _GATHERING_ROWS = (16384, 4096, 1024)  # of tasks that are tried if keys are gathered
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
@@ -79,7 +80,14 @@ class Candidate(Projection):
     def seconds(self, flops: int) -> float:
         """Predict the run time on a typical machine, given the floating-point operations of the problem."""
         rates = Rates.typical(self.setting)
-        return self._seconds(replace(rates, flops=rates.flops * self.speed), flops)
+        return self._seconds(replace(rates, flops=rates.flops * self.speed), flops) + self._graph_seconds
+
+    @property
+    def _graph_seconds(self) -> float:
+        """A call's share of the time to build cuDNN's graphs. Under a mask, each of the W tasks has its own shapes."""
+        if self.setting.kernel != "cudnn" or self.problem.mask.hides_nothing or not self.n_tasks:
+            return 0.0
+        return _GRAPH_SECONDS * (min(self.workers, -(-self.n_tasks // max(len(self.setting.devices), 1))) - 1)
 
     def least_seconds(self, flops: int) -> float:
         """Return a lower bound of `seconds` for any number of workers: the time to compute the products."""

@@ -108,7 +108,8 @@ class Scheduler:
         - for an executor, the smallest that keeps its workers busy. With the strategy "auto", batch entries and heads
           are split first, so there may be more than W tasks;
         - at least 31 if the work takes minutes or results are saved, unless groups would have fewer than 256 tokens,
-          or a job splits heads to follow the chunks of its output. A long job of few queries is cut by heads and keys;
+          or a job splits heads to follow the chunks of its output. A long job of few queries is cut by heads and keys.
+          For GPUs under a budget, the tasks of all blocks of heads count;
         - 2 to 64 groups of queries instead, or blocks of heads, if that saves large copies; see `cqs.schedule.lean`;
         - the number that is predicted to be fastest, if there is a memory budget. Arrays in memory are still cut into
           the number of tasks above if that fits the budget.
