@@ -143,3 +143,17 @@ def test_many_small_documents_are_left_to_the_other_kernel() -> None:
     assert cut.parts == ()
     assert len(cut.rest) == 1
     assert region.mask.classify(range(3000), range(3000)) is Coverage.PARTIAL
+
+
+@given(regions())
+def test_straight_edges_give_the_cut_that_all_rows_give(case: tuple[Region, list[int]]) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(by_coverage, "is_straight", lambda mask: False)
+        by_rows = cut_by_coverage(*case)
+    assert cut_by_coverage(*case) == by_rows
+
+
+@pytest.mark.parametrize("mask", [Causal(), SlidingWindow(4096), SlidingWindow(4096) | Sinks(4)], ids=str)
+def test_straight_edges_are_not_followed_row_by_row(mask: Mask, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Mask, "segments", None)
+    assert 1 <= len(cut_by_coverage(Region.whole(10**9, 10**9, mask), [10**9]).parts) <= 2

@@ -145,3 +145,9 @@ def test_unequal_documents_get_graphs_by_their_work_and_not_by_their_share(n_doc
     cut = cut_by_coverage(Region.whole(n, n, Documents(lengths)), [n], graph_pairs=997**2)
     assert [len(part.rows) for part in cut.parts] == [997, 998, 999]
     assert [rest.rows for rest in cut.rest] == [range(sum(lengths[:-3]))]
+
+
+def test_a_mask_is_analysed_once(cupy: ModuleType, cudnn: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    check(cupy, Case(mask=Documents([15, 25])))
+    monkeypatch.setattr("cqs.kernels.by_coverage._cut_rectangle", None)
+    check(cupy, Case(mask=Documents([15, 25])))

@@ -120,3 +120,12 @@ def test_the_last_block_of_batch_entries_allocates_no_more_than_the_others(n_tok
 
 def test_gpus_with_a_head_each_do_not_get_many_shapes_for_a_small_gain() -> None:
     assert planned((32, 1 << 20, 128), (8, 1 << 20, 128), 8, mask=cqs.masks.Causal()).workers <= 4
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_rows_are_cut_by_the_blocks_of_a_sparse_mask(machine: Machine, workers: int) -> None:
+    rng = np.random.default_rng(0)
+    x, layout = rng.standard_normal((2, 2048, 8), np.float32), np.eye(16, dtype=bool) | (rng.random((16, 16)) < 0.1)
+    mask = cqs.masks.Blocks(layout, 128) & cqs.masks.Causal()
+    assert_exact(cqs.attention(x, x, x, mask=mask, backend="cupy", workers=workers), x, x, x, mask=mask)
+    assert machine.n_launched["finish_rows"] >= 16

@@ -8,7 +8,7 @@ irregular, and goes to another kernel. All of this is integer arithmetic, and no
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import accumulate
+from itertools import accumulate, starmap
 from typing import NamedTuple
 
 import numpy as np
@@ -16,7 +16,10 @@ import numpy as np
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.region import Region
 from cqs.masks import Coverage, Mask
+from cqs.masks.algebra import is_straight
 from cqs.masks.runs import merged
+from cqs.masks.spans import FEW_SPANS
+from cqs.masks.straight import meetings_of
 from cqs.types import Booleans, Integers
 
 __all__ = ["CoverageCut", "Part", "Rest", "Shape", "cut_by_coverage", "part_of"]
@@ -119,8 +122,8 @@ def cut_by_coverage(region: Region, sizes: Sequence[int], graph_pairs: float = 0
 
     Notes
     -----
-    O(rows) for each rectangle that is partly visible, O(1) for the others. Rows are processed in batches, and only
-    those where an edge changes its movement are kept. If the mask has no edges, such as an array or a function,
+    O(1) for each rectangle, unless a mask other than `Causal`, `SlidingWindow`, `Sinks` and small combinations of these
+    shows it partly. That takes O(rows), in batches. If the mask has no edges, such as an array or a function,
     rectangles that are partly visible are left to the other kernel as a whole. The cut depends on the
     arguments alone, so the same call always sums in the same order.
     """
@@ -187,7 +190,8 @@ def _cut_rectangle(
     elif coverage is Coverage.PARTIAL and not region.mask.has_edges:
         yield rows
     elif coverage is Coverage.PARTIAL:
-        knots = _knots(region.mask, queries, tokens)
+        has_few = is_straight(region.mask) and region.mask.most_spans <= FEW_SPANS
+        knots = (_straight_knots if has_few else _knots)(region.mask, queries, tokens)
         if knots is None:
             yield rows
             return
@@ -203,7 +207,7 @@ def _knots(mask: Mask, queries: range, keys: range) -> _Knots | None:
     """Return where the edges change how they move; None if they jump so often that the parts would be too small."""
     rows, edges, first, n_jumps, most_jumps = [], [], 0, 0, None
     last = step = np.empty((0, 0), np.int64)
-    for block in _edges(mask, queries, keys):
+    for block in starmap(_edges, mask.segments(queries, keys)):
         if not len(last):
             last, step = block[:0], np.full((1, block.shape[1]), 2 * _NOTHING)  # differs from any real step
         block = np.concatenate([last, block])
@@ -219,6 +223,17 @@ def _knots(mask: Mask, queries: range, keys: range) -> _Knots | None:
         edges.append(block[changes])
         first, last, step = first + len(steps), block[-1:], step[-1:]
     return _Knots(np.array([*np.concatenate(rows), first]), np.concatenate([*edges, last]))
+
+
+def _straight_knots(mask: Mask, queries: range, keys: range) -> _Knots:
+    """Return `_knots` of straight edges, from the few rows around those where edges meet."""
+    near = {query + step for query in meetings_of(mask, keys) for step in (-1, 0, 1)}
+    rows = np.array(sorted({query for query in near if query in queries} | {queries[0], queries[-1]}))
+    edges = _edges(*mask.segments_of(rows, keys))
+    steps = np.diff(edges, axis=0) // np.diff(rows)[:, None]
+    is_knot = np.ones(len(rows), bool)
+    is_knot[1:-1] = (steps[1:] != steps[:-1]).any(axis=1)
+    return _Knots(rows[is_knot] - queries.start, edges[is_knot])
 
 
 def _groups(knots: _Knots, queries: range) -> Iterator[list[Part]]:
@@ -237,20 +252,19 @@ def _groups(knots: _Knots, queries: range) -> Iterator[list[Part]]:
         row = stop + 1
 
 
-def _edges(mask: Mask, queries: range, keys: range) -> Iterator[Integers]:
-    """Yield the edges of the visible ranges for some rows at a time, `(n, e)`: start, stop, start, ...
+def _edges(starts: Integers, stops: Integers, is_seen: Booleans) -> Integers:
+    """Return the edges of the visible ranges in `Mask.segments`, `(n, e)`: start, stop, start, ...
 
     Missing edges are `_NOTHING`, and come last.
     """
-    for starts, stops, is_seen in mask.segments(queries, keys):
-        edges = np.full((starts.shape[0], starts.shape[1] + 1), _NOTHING)
-        seen_before = np.zeros(len(starts), dtype=bool)
-        for j in range(starts.shape[1]):
-            seen = np.where(starts[:, j] < stops[:, j], is_seen[:, j], seen_before)
-            edges[:, j] = np.where(seen != seen_before, starts[:, j], _NOTHING)
-            seen_before = seen
-        edges[:, -1] = np.where(seen_before, keys.stop, _NOTHING)
-        yield np.sort(edges, axis=1)
+    edges = np.full((starts.shape[0], starts.shape[1] + 1), _NOTHING)
+    seen_before = np.zeros(len(starts), dtype=bool)
+    for j in range(starts.shape[1]):
+        seen = np.where(starts[:, j] < stops[:, j], is_seen[:, j], seen_before)
+        edges[:, j] = np.where(seen != seen_before, starts[:, j], _NOTHING)
+        seen_before = seen
+    edges[:, -1] = np.where(seen_before, stops[:, -1], _NOTHING)
+    return np.sort(edges, axis=1)
 
 
 def _worth_it(groups: list[list[Part]], graph_pairs: float) -> Iterator[tuple[list[Part], bool]]:

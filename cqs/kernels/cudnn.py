@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from math import prod
 
 from cqs.backend import CudaDevice
@@ -16,6 +17,7 @@ from cqs.kernels.region import Region
 from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.schedule.call_shape import effort
+from cqs.schedule.plan_cache import is_cacheable
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Namespace
 
@@ -26,6 +28,8 @@ _FEW_QUERIES = 8  # of a step of decoding, also with drafted tokens
 _CALL_FLOPS = 10**10  # that the gemm kernel computes in the time that Python takes for a call
 _GRAPH_FLOPS = 5 * 10**11  # the same for a graph of 0.1 s, if a few calls use it
 _SMALL, _JOINED = 4, 32  # in blocks: most bytes of a chunk that is concatenated with others, and of all such chunks
+
+_recent_cut = lru_cache(maxsize=256)(cut_by_coverage)  # for further heads and layers; a GPU waits while it is found
 
 
 def refusal(request: Request) -> str | None:
@@ -120,7 +124,8 @@ def attend(
         q = _side_by_side(xp, [q]) if is_bundled else q
         total = _Total.of(xp, q, E)
         graph_pairs = _GRAPH_FLOPS / max(2 * prod(batch) * H * (D + E), 1)
-        cut = cut_by_coverage(region, [chunk.k.shape[-2] for chunk in chunks], graph_pairs)
+        cut_of = _recent_cut if is_cacheable(region.mask) else cut_by_coverage
+        cut = cut_of(region, tuple(chunk.k.shape[-2] for chunk in chunks), graph_pairs)
         cut_off = [part.columns for part in cut.parts if part.shape is not Shape.FULL]
         repair = Repair(_columns(chunks, merged(cut_off))) if total.out.size and cut_off else None
         for part in cut.parts if total.out.size else ():

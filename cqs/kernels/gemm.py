@@ -8,7 +8,7 @@ stream, without synchronisation.
 float32 is multiplied in full precision, whatever CuPy or the environment is set to; 16-bit blocks are cast to float32.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple
@@ -20,10 +20,12 @@ from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.threads import raise_if_stopped
 from cqs.caching import lazy_property
 from cqs.cuda import launch, scan_values, stacks, step_of
-from cqs.kernels.blocks import column_blocks, in_chunks
+from cqs.kernels.blocks import column_blocks, in_chunks, sparse_rows
 from cqs.kernels.contract import KeyChunk, Request
 from cqs.kernels.gemm_products import Products, is_ready
+from cqs.kernels.hidden import is_scattered
 from cqs.kernels.region import Region
+from cqs.masks import Coverage
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
@@ -55,7 +57,7 @@ def attend(
     """Compute attention over CuPy arrays of any strides; those whose last axis is contiguous are not copied.
 
     The call is asynchronous: the result is ready for later work on the current stream. `block_bytes` is the size of the
-    scores of all heads together. Tens of MiB suit a GPU, and `cqs.schedule.gemm_blocks.gemm_bytes` returns what a call
+    scores of all heads together. 256 MiB suit a GPU, and `cqs.schedule.gemm_blocks.gemm_bytes` returns what a call
     allocates. See `cqs.kernels.Attend` for the arguments; `threads` has no effect.
     """
     xp = namespace_of(q=q)
@@ -117,7 +119,7 @@ class _Call:
         batch = self.q.shape[:-3]
         groups = list(head_groups(batch, self.shape.kv_heads, self.shape.shared, self.block))
         self._look_at_values()
-        for rows in even_cuts(self.shape.n_queries, self.block.rows):
+        for rows in self._row_blocks():
             blocks = column_blocks(self.region, rows, self.block.columns)
             for n, pieces in enumerate(blocks):
                 raise_if_stopped()
@@ -129,6 +131,10 @@ class _Call:
             else:  # no row sees any column
                 self.result.out[..., rows.start : rows.stop, :] = 0
                 self.result.lse[..., rows.start : rows.stop] = -np.inf
+
+    def _row_blocks(self) -> Iterator[range]:
+        for rows in even_cuts(self.shape.n_queries, self.block.rows):
+            yield from sparse_rows(self.region, rows) if self.region.mask.query_step else [rows]
 
     @property
     def dtype(self) -> DType:
@@ -158,13 +164,14 @@ class _Call:
 
     def _hidden(self, rows: range, pieces: Sequence[range]) -> _Hidden:
         """Upload what is hidden in a block, from pinned memory that CuPy keeps until the copy is done."""
-        if self.region.is_full:
+        region, mask = self.region, self.region.mask
+        if region.is_full or (mask.has_edges and all(region.coverage(rows, x) is Coverage.FULL for x in pieces)):
             return _Hidden()
-        bounds = self.region.bounds(rows, pieces)
+        bounds = None if is_scattered(mask, len(rows)) else region.bounds(rows, pieces)
         if bounds is not None:
             is_full = not bounds[0].any() and bool(np.all(bounds[1] == sum(map(len, pieces))))
             return _Hidden() if is_full else _Hidden(bounds=self.cupy.asarray(bounds.astype(np.int32)))
-        visible = self.region.visible(rows, pieces)
+        visible = region.visible(rows, pieces)
         bits = np.packbits(visible, axis=-1, bitorder="little")
         return _Hidden() if visible.all() else _Hidden(bits=self.cupy.asarray(bits))
 

@@ -270,7 +270,7 @@ class Region(Axes):
             stop: int | Integers = column + len(keys)
             n: int | Integers = len(keys)
             if coverage is Coverage.PARTIAL:
-                start, stop, n = self.mask.seen(np.arange(queries.start, queries.stop), keys)
+                start, stop, n = _seen_by(self.mask, np.arange(queries.start, queries.stop), keys)
                 start = np.where(n > 0, start + (column - keys.start), n_columns)
                 stop = np.where(n > 0, stop + (column - keys.start), 0)
             np.minimum(first[window], start, out=first[window])
@@ -373,6 +373,12 @@ class Region(Axes):
         owned = np.ones((len(self.queries), len(self.keys)), bool)
         owned[tuple(np.array(list(self.foreign), np.int64).reshape(-1, 2).T)] = False
         return owned
+
+
+def _seen_by(mask: Mask, queries: Integers, keys: range) -> Integers:
+    """Return `Mask.seen`, but any ends for a query that sees nothing. Spans take less time than segments."""
+    spans = mask.spans(queries, keys) if mask.has_spans else None
+    return mask.seen(queries, keys) if spans is None else np.stack([*spans, spans[1] - spans[0]])
 
 
 def _block_of(mask: Mask, queries: range, keys: range) -> Booleans:

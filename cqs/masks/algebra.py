@@ -24,7 +24,7 @@ from cqs.masks.spans import FEW_SPANS, covered
 from cqs.masks.straight import STRAIGHT, count_by_trapezoids
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Or", "are_heads_alike", "cases_of", "intersection", "operands_of", "outline_of"]
+__all__ = ["And", "Or", "are_heads_alike", "cases_of", "intersection", "is_straight", "operands_of", "outline_of"]
 
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
 _MANY_ROWS = 1024  # from which a closed form is faster than counting row by row
@@ -157,7 +157,7 @@ class _Pair(Mask):
         return n * (n_heads // max(math.prod(rest.lead), 1))
 
     def _has_closed_form(self, rows: range, cols: range) -> bool:
-        return len(rows) > _MANY_ROWS and len(cols) > 0 and self.most_spans <= FEW_SPANS and _is_straight(self)
+        return len(rows) > _MANY_ROWS and len(cols) > 0 and self.most_spans <= FEW_SPANS and is_straight(self)
 
     def _joined(self, rows: range, cols: range, decisive: Coverage) -> Booleans:
         """Return the `block`, from those of the parts that are not known to be the same for all of its pairs."""
@@ -320,9 +320,10 @@ def _is_simple(mask: Mask) -> bool:
     return not isinstance(mask.mask if isinstance(mask, Not) else mask, _Pair)
 
 
-def _is_straight(mask: Mask) -> bool:
+def is_straight(mask: Mask) -> bool:
+    """Whether a mask is a combination of `STRAIGHT` ones that all heads share."""
     parts = operands_of(mask)
-    return all(map(_is_straight, parts)) if parts else type(mask) in STRAIGHT and mask.is_shared
+    return all(map(is_straight, parts)) if parts else type(mask) in STRAIGHT and mask.is_shared
 
 
 def operands_of(mask: object) -> tuple[Mask, ...]:

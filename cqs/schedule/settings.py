@@ -15,7 +15,7 @@ __all__ = [
 ]  # fmt: skip
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
-DEVICE_BLOCK_BYTES = 64 << 20  # the same for a GPU, where small blocks leave it idle
+DEVICE_BLOCK_BYTES = 256 << 20  # the same for a GPU, which computes smaller blocks faster than Python launches them
 _LEAST_BLOCK_BYTES = 1 << 10  # so that a block has at least one row in every kernel
 RUN_RESULTS = 128  # results that are merged in one chain; each merge rounds, so thousands would lose digits
 

@@ -241,7 +241,7 @@ class Scores:
             for (rows, some_queries), (columns, some_keys) in product(_placed(queries), _placed(keys)):
                 part = scores[..., rows, columns]
                 self._add_bias(xp, part, some_queries, some_keys)
-                if not is_numpy(xp):  # the array API does not promise a view
+                if not (is_numpy(xp) or is_cupy(xp)):  # the array API does not promise a view
                     scores[..., rows, columns] = part
 
     def _add_bias(self, xp: Namespace, scores: Array, queries: range, keys: range) -> None:

@@ -108,7 +108,7 @@ def open_input(name: str, x: Any) -> Input:
     """Open one input. See `open_inputs`."""
     if isinstance(x, (str, os.PathLike)):
         return _open_path(name, x)
-    if not isinstance(x, np.ndarray) and isinstance(x, Input):  # this check is slow
+    if hasattr(x, "read") and isinstance(x, Input):  # the second check is slow
         return x
     if is_zarr(x):
         return ZarrInput.of(x, name)
