@@ -4,7 +4,6 @@ import numbers
 import operator
 import os
 import re
-from typing import Any
 
 import numpy as np
 
@@ -127,7 +126,7 @@ def check_axis_names(q: object, k: object, mask: object, **others: object) -> No
     """Refuse arrays of xarray that have an axis of q in another place. Axes are matched by position, not by name."""
     if not (of_q := _axis_names(q)):
         return
-    of_pairs = *of_q[:-1], *(_axis_names(k)[-2:-1] or [None])
+    of_pairs = *of_q[:-1], *(_axis_names(k)[-2:-1] or _axis_names(mask)[-1:])
     for name, x in {"k": k, "mask": mask, **others}.items():
         due, got = of_pairs if name == "mask" else of_q, _axis_names(x)
         if any(a != b and a in due and a is not None for a, b in zip(got[::-1], due[::-1], strict=False)):
@@ -135,9 +134,9 @@ def check_axis_names(q: object, k: object, mask: object, **others: object) -> No
             raise ShapeError.of(name, rule, got, "use `transpose` and `expand_dims`, or `rename` if the order is right")
 
 
-def _axis_names(x: Any) -> tuple[object, ...]:
+def _axis_names(x: object) -> tuple[object, ...]:
     """Return the `dims` of an array of xarray, with None for made-up names such as "dim_0"; else ()."""
-    names = getattr(x, "dims", ()) if type(x).__module__.startswith("xarray.") else ()
+    names = dims if isinstance(dims := getattr(x, "dims", None), tuple) else ()
     return tuple(None if re.fullmatch(r"(phony_)?dim_\d+", str(name)) else name for name in names)
 
 

@@ -25,11 +25,11 @@ GIB = 1 << 30
 BATCH, QUESTION, TEXT = (4096, 12, 1024, 64), (32, 512, 128), (1, 10**7, 128)
 
 
-def planned(q: Shape, k: Shape, n: int = 1, gib: int = 72, mask: Mask | None = None, **more: Any) -> cqs.Plan:
+def planned(q: Shape, k: Shape, n: int = 1, gib: float = 72, mask: Mask | None = None, **more: Any) -> cqs.Plan:
     """Return a plan for n GPUs, which need not exist, with float16 inputs in host memory."""
     names = tuple(f"cuda:{i}" for i in range(n))
     setting = Setting(kernel="cudnn", threads=1, in_flight=1, is_staged=True, devices=names, **more)
-    return Scheduler(None, "auto", gib * GIB, setting).plan(cqs.plan(q, k, k, dtype="float16", mask=mask).problem)
+    return Scheduler(None, "auto", int(gib * GIB), setting).plan(cqs.plan(q, k, k, dtype="float16", mask=mask).problem)
 
 
 def times_uploaded(plan: cqs.Plan) -> float:
@@ -129,3 +129,14 @@ def test_rows_are_cut_by_the_blocks_of_a_sparse_mask(machine: Machine, workers: 
     mask = cqs.masks.Blocks(layout, 128) & cqs.masks.Causal()
     assert_exact(cqs.attention(x, x, x, mask=mask, backend="cupy", workers=workers), x, x, x, mask=mask)
     assert machine.n_launched["finish_rows"] >= 16
+
+
+def test_a_job_saves_few_results_for_each_query() -> None:
+    for q, k in ((1, 1 << 18, 128),) * 2, ((1, 1 << 20, 128), (1, 1 << 30, 128)):
+        assert planned(q, k, 8, keeps_results=True).completes_each
+    assert planned((32, 1, 128), (8, 10 << 20, 128), gib=1 / 128, keeps_results=True).workers <= 32
+
+
+def test_the_search_makes_no_tasks_of_padded_caches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.schedule.traffic.gathering_task", None)
+    assert planned((64, 32, 1, 128), (64, 8, 1 << 16, 128), 8, mask=KeyLengths(range(1000, 65_000, 1000)))

@@ -180,4 +180,5 @@ def test_axes_may_have_other_names_or_none() -> None:
     for keys, pairs in ("bgsd", "ts"), ("bhtd", "tu"), ("bhtd", "ut"), ("wxyz", "bhts"):
         assert cqs.attention(named("bhtd"), named(keys), named(keys), mask=named(pairs, bool)).all()
     x = xr.DataArray(np.ones((3, 3, 3)))
+    assert cqs.attention(named("htd"), x.data, x.data, mask=named("hut", bool)).all()
     assert cqs.attention(x, x, x, mask=xr.DataArray(np.tri(3, dtype=bool))).all()

@@ -44,6 +44,7 @@ _AS_FAST = 1.01  # relative run time up to which candidates count as equally fas
 _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
 _GRAPH_SECONDS = 0.01  # for the graphs of a task: about three of 0.1 s, which the 30 layers of a model share
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
+_FEW_QUERIES, _MOST_PARTS = 1 << 15, 32  # whose keys may be cut, and parts of these, each with a result of its own
 _GATHERING_ROWS = (16384, 4096, 1024)  # of tasks that are tried if keys are gathered
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
 
@@ -184,7 +185,8 @@ class _Family:
 
     def by_keys(self, most_parts: int) -> "_Family":
         """Return candidates whose tasks have all queries and a part of the keys, in place of a group of queries."""
-        whole = replace(self.at(1), gathered=None)
+        whole = self.at(1)
+        whole = replace(whole, grain=replace(whole.grain, gap=None), gathered=None)  # `GatheredReads` knows no parts
         return _Family(range(2, most_parts + 1), lambda W: replace(whole, workers=W))
 
     def with_tasks(self, least: int) -> "_Family":
@@ -240,10 +242,15 @@ def _groups(
     of_heads = head_choices(problem, setting)
     ways = [(heads, replace(setting, is_spilled=s)) for heads, s in product(of_heads, spilling)]
     groups = [[_Family(choices, make(heads, level, way)) for heads, way in ways] for level in levels]
-    needs_tasks = len(setting.devices) > 1 or (setting.is_for_gpu and setting.keeps_results)
-    if needs_tasks and strategy == "tiles" and (n_parts := min(most_key_parts(problem), MOST_WORKERS)) > 1:
+    if strategy == "tiles" and (n_parts := _key_parts(problem, setting)) > 1:
         return [[*(family.by_keys(n_parts) for family in group), *group] for group in groups]
     return groups
+
+
+def _key_parts(problem: AttentionProblem, setting: Setting) -> int:
+    """Return the most parts of keys, if few queries might leave devices idle, or make a GPU's job a single task."""
+    needs_tasks = len(setting.devices) > 1 or (setting.is_for_gpu and setting.keeps_results)
+    return min(most_key_parts(problem), _MOST_PARTS) if needs_tasks and problem.n_queries <= _FEW_QUERIES else 1
 
 
 def _leanest(problem: AttentionProblem, groups: list[list[_Family]]) -> Iterator[list[_Family]]:

@@ -155,7 +155,8 @@ def gemm_bytes(call: CallShape, block_bytes: int, changes_scores: bool = False) 
     names = ["scores"] + ["hold"] * is_cut + ["k", "v"] * (call.is_gathered or is_cut)
     names += ["q"] * call.is_gathered
     n_elements = sum(sizes[name] for name in names) + SCORE_COPIES * sizes["scores"] * changes_scores
-    together = min(block_bytes, call.batch * _bytes_of_entry(call, rows, columns)) if call.batch > 1 else 0
+    of_all = buffer_sizes(call, GemmBlock(call.batch, call.kv_heads, call.shared, rows, columns))
+    together = min(block_bytes, sum(of_all[name] for name in names) * call.itemsize) if call.batch > 1 else 0
     of_block = max(n_elements * call.itemsize, together * (1 + SCORE_COPIES * changes_scores))
     masks = 2 * (9 * rows + min(area, rows * columns) // 8) * is_cut
     return of_block + (sizes["top"] + sizes["total"]) * call.itemsize + masks + _ALLOCATIONS * _GRANULE

@@ -261,7 +261,8 @@ class Scheduler:
             workers = min(self._default_workers(problem), max(problem.n_queries, 1))  # each has a group of queries
             if self.setting.is_for_gpu:  # which would wait for keys that each group of queries needs again
                 n_tasks = max(workers, min(problem.most_flops // _GPU_TASK_FLOPS, _MANY_TASKS))
-                candidate = best_within(problem, strategies, None, self.setting, memory, n_tasks)
+                saving_least = ("tiles",) if "tiles" in strategies else strategies
+                candidate = best_within(problem, saving_least, None, self.setting, memory, n_tasks)
             else:
                 candidate = best_within(problem, strategies, workers, self.setting, memory)
             if candidate is not None:  # else another number of workers may fit

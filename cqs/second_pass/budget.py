@@ -131,7 +131,9 @@ def _with_fewer_heads(plan: Plan, like: PassCandidate, inputs: Mapping[str, Inpu
     def call_parts(grain: Grain) -> int:
         return replace(like, grain=grain).call_parts
 
-    grain = fewest_heads(plan.problem, plan.grain, _with_chunks(plan.setting, inputs), like.copied_bytes, call_parts)
+    has_chunks = any(map(chunk_of, inputs.values()))  # to sweep over a large map again is better than not to fit
+    setting = _with_chunks(plan.setting, inputs) if has_chunks else plan.setting
+    grain = fewest_heads(plan.problem, plan.grain, setting, like.copied_bytes, call_parts)
     return plan if grain == plan.grain else replace(like, grain=grain).plan()
 
 
