@@ -5,6 +5,7 @@ from dataclasses import replace
 from math import prod
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
 import numpy as np
@@ -13,12 +14,13 @@ from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 
 import cqs
 from cqs.backend import HostDevice
+from cqs.backward.kernel import score_gradients
 from cqs.events import BytesUploaded, Event, TaskStarted
 from cqs.masks import KeyLengths, Mask
 from cqs.schedule import Scheduler, Setting
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import buffer_sizes, gemm_block, gemm_bytes
-from cqs.testing import assert_exact
+from cqs.testing import assert_exact, assert_exact_gradients
 
 Shape = tuple[int, ...]
 GIB = 1 << 30
@@ -140,3 +142,22 @@ def test_a_job_saves_few_results_for_each_query() -> None:
 def test_the_search_makes_no_tasks_of_padded_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.schedule.traffic.gathering_task", None)
     assert planned((64, 32, 1, 128), (64, 8, 1 << 16, 128), 8, mask=KeyLengths(range(1000, 65_000, 1000)))
+
+
+@pytest.mark.parametrize(
+    ("options", "is_large"),
+    [({"is_causal": True}, True), ({"mask": cqs.masks.SlidingWindow(9)}, False), ({"memory": "1 GiB"}, False)],
+    ids=str,
+)
+def test_gradients_take_large_blocks_of_dense_scores(
+    cupy: ModuleType,  # noqa: F811
+    options: dict[str, Any],
+    is_large: bool,
+) -> None:
+    arrays = np.random.default_rng(0).standard_normal((4, 1, 1500, 8), np.float32)
+    known = cqs.attention(*arrays[1:], return_lse=True, **options)
+    with patch("cqs.backward.kernel.score_gradients", wraps=score_gradients) as of_block:
+        gradients = cqs.attention_backward(*map(cupy.asarray, (*arrays, *known)), **options)
+    assert (of_block.call_count == 1) is is_large
+    rule = {name: x for name, x in options.items() if name != "memory"}
+    assert_exact_gradients(tuple(x.get() for x in gradients), *arrays, **rule)

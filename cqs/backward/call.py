@@ -10,7 +10,7 @@ from typing import Any, Literal, Never, Unpack, overload
 
 import numpy as np
 
-from cqs.backend.arrays import namespace_of, without_gradients
+from cqs.backend.arrays import is_on_gpu, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backward.adder import GradientAdder
@@ -44,6 +44,7 @@ from cqs.types import Array, InputLike
 
 __all__ = ["attention_backward"]
 
+_GPU_BLOCK_BYTES, _DENSE = 32 << 20, 0.25  # of scores, and the least share of visible pairs for such blocks
 _KERNELS: dict[str, Differentiate] = {"numba": differentiate_compiled, "blockwise": differentiate_heads}
 
 
@@ -304,7 +305,15 @@ def _plan(
     """Return the plan; see `plan_gradients` and `BackwardCandidate` for the arguments."""
     heads_differ = any(prod(x.lead[-1:]) > 1 for x in (problem.mask, scores) if x is not None)
     make = partial(BackwardCandidate, has_rest=has_rest, heads_differ=heads_differ)
-    return plan_gradients(make, problem, scheduler, read, bias)
+    plan = plan_gradients(make, problem, scheduler, read, bias)
+    return _for_gpu(plan) if scheduler.memory is None and is_on_gpu(like_of(read["q"])) else plan
+
+
+def _for_gpu(plan: Plan) -> Plan:
+    """Return a plan with blocks that keep a GPU busy, unless the host would have to mask most of their pairs."""
+    p = plan.problem
+    is_dense = p.mask.has_edges and p.most_flops >= _DENSE * p.flops_without_mask
+    return replace(plan, grain=replace(plan.grain, block_bytes=_GPU_BLOCK_BYTES)) if is_dense else plan
 
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:
