@@ -15,7 +15,7 @@ from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 import cqs
 from cqs.backend import HostDevice
 from cqs.backward.kernel import score_gradients
-from cqs.events import BytesUploaded, Event, TaskStarted
+from cqs.events import BytesUploaded, Event, TaskRetried, TaskStarted
 from cqs.masks import KeyLengths, Mask
 from cqs.schedule import Scheduler, Setting
 from cqs.schedule.call_shape import CallShape
@@ -127,7 +127,7 @@ def test_gpus_with_a_head_each_do_not_get_many_shapes_for_a_small_gain() -> None
 @pytest.mark.parametrize("workers", [1, 3])
 def test_rows_are_cut_by_the_blocks_of_a_sparse_mask(machine: Machine, workers: int) -> None:
     rng = np.random.default_rng(0)
-    x, layout = rng.standard_normal((2, 2048, 8), np.float32), np.eye(16, dtype=bool) | (rng.random((16, 16)) < 0.1)
+    x, layout = rng.standard_normal((4, 4096, 8), np.float32), np.eye(32, dtype=bool) | (rng.random((32, 32)) < 0.15)
     mask = cqs.masks.Blocks(layout, 128) & cqs.masks.Causal()
     assert_exact(cqs.attention(x, x, x, mask=mask, backend="cupy", workers=workers), x, x, x, mask=mask)
     assert machine.n_launched["finish_rows"] >= 16
@@ -161,3 +161,23 @@ def test_gradients_take_large_blocks_of_dense_scores(
     assert (of_block.call_count == 1) is is_large
     rule = {name: x for name, x in options.items() if name != "memory"}
     assert_exact_gradients(tuple(x.get() for x in gradients), *arrays, **rule)
+
+
+def test_a_band_of_small_blocks_takes_few_launches(machine: Machine) -> None:
+    x = np.ones((1, 2048, 8), np.float32)
+    cqs.attention(x, x, x, mask=cqs.masks.Blocks(np.eye(64, dtype=bool), 32), backend="cupy")
+    assert machine.n_launched["finish_rows"] <= 8
+
+
+def test_large_blocks_give_way_to_smaller_ones(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    x, empty, events = np.random.default_rng(0).standard_normal((1, 1000, 8), np.float32), cupy.empty, list[Event]()
+
+    def up_to_a_mebibyte(shape: Any, *args: Any, **options: Any) -> Any:
+        if np.prod(shape) > 1 << 18:
+            raise MemoryError
+        return empty(shape, *args, **options)
+
+    monkeypatch.setattr("cqs.kernels.gemm.DEVICE_BLOCK_BYTES", 1 << 20)
+    monkeypatch.setattr(cupy, "empty", up_to_a_mebibyte)
+    assert_exact(cqs.attention(*[cupy.asarray(x)] * 3, on_event=events.append).get(), x, x, x)
+    assert not any(isinstance(event, TaskRetried) for event in events)

@@ -44,7 +44,7 @@ from cqs.types import Array, InputLike
 
 __all__ = ["attention_backward"]
 
-_GPU_BLOCK_BYTES, _DENSE = 32 << 20, 0.25  # of scores, and the least share of visible pairs for such blocks
+_GPU_BLOCK_BYTES, _DENSE = 32 << 20, 0.3  # of scores, and the least share of visible pairs for such blocks
 _KERNELS: dict[str, Differentiate] = {"numba": differentiate_compiled, "blockwise": differentiate_heads}
 
 

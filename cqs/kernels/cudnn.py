@@ -18,7 +18,7 @@ from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.schedule.call_shape import effort
 from cqs.schedule.plan_cache import is_cacheable
-from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.settings import BLOCK_BYTES, DEVICE_BLOCK_BYTES
 from cqs.types import Array, Namespace
 
 __all__ = ["attend", "drawback", "refusal"]
@@ -119,7 +119,7 @@ def attend(
     with q.device:
         q = _flat(xp, q)
         chunks = [KeyChunk(_flat(xp, chunk.k), _flat(xp, chunk.v)) for chunk in chunks if chunk.k.shape[-2]]
-        chunks = _joined(xp, chunks, block_bytes)
+        chunks = _joined(xp, chunks, min(block_bytes, DEVICE_BLOCK_BYTES))
         is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `_side_by_side`
         q = _side_by_side(xp, [q]) if is_bundled else q
         total = _Total.of(xp, q, E)

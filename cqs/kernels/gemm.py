@@ -9,6 +9,7 @@ float32 is multiplied in full precision, whatever CuPy or the environment is set
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple
@@ -30,7 +31,7 @@ from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import GemmBlock, Heads, buffer_sizes, gemm_block, head_groups, row_pitch
-from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule.settings import BLOCK_BYTES, DEVICE_BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, DType, Namespace
 
@@ -58,7 +59,8 @@ def attend(
 
     The call is asynchronous: the result is ready for later work on the current stream. `block_bytes` is the size of the
     scores of all heads together. 256 MiB suit a GPU, and `cqs.schedule.gemm_blocks.gemm_bytes` returns what a call
-    allocates. See `cqs.kernels.Attend` for the arguments; `threads` has no effect.
+    allocates. If memory runs out, it tries 64 MiB. See `cqs.kernels.Attend` for the arguments; `threads` has no
+    effect.
     """
     xp = namespace_of(q=q)
     dtype = np.dtype(dtype_of(xp, DTYPES[dtype_name(q)].accumulator))
@@ -66,16 +68,26 @@ def attend(
     (*_, G, _, E), S = chunks[0].v.shape, sum(chunk.k.shape[-2] for chunk in chunks)
     if 0 in (*batch, T, S):
         return Partial.empty(xp, (*batch, H, T, E), dtype, q.device)
-    region, cupy = region or Region.whole(T, S), import_cupy()
-    shape = CallShape(
-        prod(batch), G, H // G, T, S, D, E, dtype.itemsize, True, region.is_masked or bool(region.foreign)
-    )
+    region = region or Region.whole(T, S)
+    is_masked, is_evaluated = region.is_masked or bool(region.foreign), not region.mask.has_edges
+    shape = CallShape(prod(batch), G, H // G, T, S, D, E, dtype.itemsize, True, is_masked, is_evaluated=is_evaluated)
+    block, smaller = (gemm_block(shape, n) for n in (block_bytes, min(block_bytes, DEVICE_BLOCK_BYTES)))
+    if block != smaller:
+        with suppress(MemoryError):  # to divide the task would not make its blocks smaller
+            return _computed(q, chunks, scale, region, shape, block, dtype)
+    return _computed(q, chunks, scale, region, shape, smaller, dtype)
+
+
+def _computed(
+    q: Array, chunks: Sequence[KeyChunk], scale: float, region: Region, shape: CallShape, block: GemmBlock, dtype: DType
+) -> Partial:
+    cupy, rows = import_cupy(), q.shape[:-1]
     with q.device, plain_arithmetic():
-        block, products = gemm_block(shape, block_bytes), Products(cupy, dtype)
+        products = Products(cupy, dtype)
         # allocate the largest first: it reuses the last call's memory, which CuPy's pool might otherwise split
         buffers = {"scores": cupy.empty(buffer_sizes(shape, block)["scores"], dtype)}
-        result = Partial(cupy.empty((*batch, H, T, E), dtype), cupy.empty((*batch, H, T), dtype))
-        call = _Call(xp, cupy, q, chunks, scale, region, result, shape, block, products, buffers)
+        result = Partial(cupy.empty((*rows, shape.value_width), dtype), cupy.empty(rows, dtype))
+        call = _Call(namespace_of(q=q), cupy, q, chunks, scale, region, result, shape, block, products, buffers)
         with products.in_own_precision():
             call.run()
     return result
@@ -133,8 +145,10 @@ class _Call:
                 self.result.lse[..., rows.start : rows.stop] = -np.inf
 
     def _row_blocks(self) -> Iterator[range]:
+        """Yield blocks of rows, cut by those of a scattered layout. For a narrow band, launches would cost more."""
         for rows in even_cuts(self.shape.n_queries, self.block.rows):
-            yield from sparse_rows(self.region, rows) if self.region.mask.query_step else [rows]
+            seen = self.region.seen(rows, may_evaluate=False) if self.region.mask.query_step else ()
+            yield from sparse_rows(self.region, rows) if sum(map(len, seen)) > 2 * len(rows) else [rows]
 
     @property
     def dtype(self) -> DType:

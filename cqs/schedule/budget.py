@@ -44,7 +44,8 @@ _AS_FAST = 1.01  # relative run time up to which candidates count as equally fas
 _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
 _GRAPH_SECONDS = 0.01  # for the graphs of a task: about three of 0.1 s, which the 30 layers of a model share
 _TASKS_OF_A_DEVICE = (1, 2, 4, 8, 16, 32)  # numbers of tasks per device that are tried
-_FEW_QUERIES, _MOST_PARTS = 1 << 15, 32  # whose keys may be cut, and parts of these, each with a result of its own
+_MOST_PARTS = 32  # of keys, each with a result of its own
+_FEW_QUERIES = _MOST_PARTS << 14  # with more, as many groups of them compute about as long as their keys are uploaded
 _GATHERING_ROWS = (16384, 4096, 1024)  # of tasks that are tried if keys are gathered
 _MANY_KEYS = 1 << 17  # from which the bytes that an evaluated mask needs for each key are worth streaming them
 

@@ -16,7 +16,7 @@ __all__ = ["SCORE_COPIES", "GemmBlock", "Heads", "buffer_sizes", "gemm_block", "
 _LEAST_AREA = 1 << 17  # scores per head that keep a GPU busy; smaller blocks have fewer heads instead
 _ROWS_IN_ALL = 1 << 14  # rows over all heads: about one 128 x 128 result tile per multiprocessor of an H200
 _LEAST_ROWS, _LEAST_COLUMNS, _MOST_COLUMNS = 256, 1024, 8192
-_LEAST_ROWS_IN_ALL = 2048  # under a mask; with fewer, Python takes longer than the hidden pairs would
+_LEAST_ROWS_IN_ALL = 2048  # under a rule; with fewer, Python takes longer than the hidden pairs would
 _PITCH = 32  # scores; rows start at multiples of 128 bytes
 SCORE_COPIES = 6  # temporary blocks for changing scores: softcap, distances, a `score_mod`
 _ALLOCATIONS, _GRANULE = 16, 512  # arrays that a call allocates, and bytes that CuPy's pool rounds each up to
@@ -65,7 +65,8 @@ def gemm_block(call: CallShape, block_bytes: int) -> GemmBlock:
     heads, area = _heads(call, block_bytes)
     rows = _most_rows(call, block_bytes)
     if call.is_masked:
-        rows = min(rows, max(call.n_queries // 16, _LEAST_ROWS, _LEAST_ROWS_IN_ALL // call.n_heads))
+        of_few_heads = 0 if call.is_evaluated else _LEAST_ROWS_IN_ALL // call.n_heads
+        rows = min(rows, max(call.n_queries // 16, _LEAST_ROWS, of_few_heads))
     columns = min(area // rows, _most_columns(call, block_bytes))
     columns = max(columns // _PITCH * _PITCH, min(columns, _PITCH), 1)
     columns = min(columns, call.n_keys)

@@ -27,7 +27,7 @@ from cqs.schedule.head_choices import HeadChoice
 from cqs.schedule.lean import lean_plan
 from cqs.schedule.plan import Plan
 from cqs.schedule.resumable import finer_cut
-from cqs.schedule.settings import DEVICE_BLOCK_BYTES, Grain, Setting, n_head_blocks
+from cqs.schedule.settings import DEVICE_BLOCK_BYTES, PLAIN_BLOCK_BYTES, Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.spreading import Spread, are_rows_better, head_grains, most_key_parts, spread
 from cqs.schedule.teams import tasks_in_flight, with_enough_blocks
@@ -218,7 +218,8 @@ class Scheduler:
             workers, grain, *_ = self._spread(problem, head_grains(problem, setting))
         else:
             workers = self.workers or self._default_workers(problem)
-            grain = Grain(block_bytes=DEVICE_BLOCK_BYTES) if setting.is_for_gpu else Grain()
+            on_gpu = DEVICE_BLOCK_BYTES if setting.changes_scores else PLAIN_BLOCK_BYTES
+            grain = Grain(block_bytes=on_gpu) if setting.is_for_gpu else Grain()
         strategy = strategies[0]
         if self._completes_rows(strategies):
             heads, workers = _along_chunks(problem, workers, setting)
