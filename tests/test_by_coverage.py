@@ -153,7 +153,9 @@ def test_straight_edges_give_the_cut_that_all_rows_give(case: tuple[Region, list
     assert cut_by_coverage(*case) == by_rows
 
 
-@pytest.mark.parametrize("mask", [Causal(), SlidingWindow(4096), SlidingWindow(4096) | Sinks(4)], ids=str)
+@pytest.mark.parametrize(
+    "mask", [Causal(), SlidingWindow(4096), SlidingWindow(4096) | Sinks(4), Causal() & PrefixLM(10**9)], ids=str
+)
 def test_straight_edges_are_not_followed_row_by_row(mask: Mask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mask, "segments", None)
     assert 1 <= len(cut_by_coverage(Region.whole(10**9, 10**9, mask), [10**9]).parts) <= 2

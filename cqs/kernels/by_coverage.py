@@ -16,7 +16,8 @@ import numpy as np
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.region import Region
 from cqs.masks import Coverage, Mask
-from cqs.masks.algebra import is_straight
+from cqs.masks.algebra import intersection, is_straight
+from cqs.masks.of_keys import parts_of
 from cqs.masks.runs import merged
 from cqs.masks.spans import FEW_SPANS
 from cqs.masks.straight import meetings_of
@@ -190,8 +191,11 @@ def _cut_rectangle(
     elif coverage is Coverage.PARTIAL and not region.mask.has_edges:
         yield rows
     elif coverage is Coverage.PARTIAL:
-        has_few = is_straight(region.mask) and region.mask.most_spans <= FEW_SPANS
-        knots = (_straight_knots if has_few else _knots)(region.mask, queries, tokens)
+        mask = region.mask
+        if len(rules := parts_of(mask)) > 1:  # padding, for example, hides nothing of most rectangles
+            mask = intersection([rule for rule in rules if rule.classify(queries, tokens) is not Coverage.FULL])
+        has_few = is_straight(mask) and mask.most_spans <= FEW_SPANS
+        knots = (_straight_knots if has_few else _knots)(mask, queries, tokens)
         if knots is None:
             yield rows
             return
