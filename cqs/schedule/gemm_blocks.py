@@ -78,8 +78,8 @@ def gemm_block(call: CallShape, block_bytes: int) -> GemmBlock:
 
 def _bytes_of_entry(call: CallShape, rows: int, columns: int) -> int:
     """Return the bytes of the scores, queries, sums, keys and values that all heads of an entry have in a block."""
-    widths = call.width + call.value_width
-    return call.kv_heads * (call.shared * rows * (row_pitch(columns) + widths) + columns * widths) * call.itemsize
+    sizes = buffer_sizes(call, GemmBlock(1, call.kv_heads, call.shared, rows, columns))
+    return sum(sizes[name] for name in ("scores", "q", "hold", "k", "v")) * call.itemsize
 
 
 def _heads(call: CallShape, block_bytes: int) -> tuple[tuple[int, int], int]:

@@ -9,7 +9,7 @@ from cqs.schedule.settings import Setting, longest_axis
 __all__ = ["HeadChoice", "head_choices"]
 
 _SMALL_ENTRY = 1 << 30  # floating-point operations of a batch entry, up to which a task of its own costs much more time
-_SMALL_FOR_GPU = 1 << 40
+_SMALL_FOR_GPU = 1 << 40  # the same for a GPU: about 2 ms
 
 
 class HeadChoice(NamedTuple):
