@@ -16,8 +16,7 @@ import numpy as np
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.region import Region
 from cqs.masks import Coverage, Mask
-from cqs.masks.algebra import intersection, is_straight
-from cqs.masks.of_keys import parts_of
+from cqs.masks.algebra import intersection, is_straight, parts_of
 from cqs.masks.runs import merged
 from cqs.masks.spans import FEW_SPANS
 from cqs.masks.straight import meetings_of

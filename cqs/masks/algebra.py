@@ -24,7 +24,17 @@ from cqs.masks.spans import FEW_SPANS, covered
 from cqs.masks.straight import STRAIGHT, count_by_trapezoids
 from cqs.types import Booleans, Integers
 
-__all__ = ["And", "Or", "are_heads_alike", "cases_of", "intersection", "is_straight", "operands_of", "outline_of"]
+__all__ = [
+    "And",
+    "Or",
+    "are_heads_alike",
+    "cases_of",
+    "intersection",
+    "is_straight",
+    "operands_of",
+    "outline_of",
+    "parts_of",
+]
 
 _FEW_PAIRS = 1 << 13  # that are evaluated in less time than it may take to classify them
 _MANY_ROWS = 1024  # from which a closed form is faster than counting row by row
@@ -357,6 +367,11 @@ def are_heads_alike(mask: Mask, shared: int) -> bool:
 def intersection(masks: Sequence[Mask]) -> Mask:
     """Return the intersection of any number of masks."""
     return And._of_all(masks) if len(masks) > 1 else masks[0] if masks else NoMask()
+
+
+def parts_of(mask: Mask) -> list[Mask]:
+    """Return the masks that a mask is the intersection of."""
+    return [part for part in (mask.parts() if isinstance(mask, And) else [mask]) if not part.hides_nothing]
 
 
 def outline_of(mask: Mask) -> Mask:

@@ -2,17 +2,12 @@
 
 from math import prod
 
-from cqs.masks.algebra import And, intersection
+from cqs.masks.algebra import intersection, parts_of
 from cqs.masks.arbitrary import Dense
 from cqs.masks.mask import Mask
 from cqs.types import Booleans
 
-__all__ = ["parts_of", "split_off_keys"]
-
-
-def parts_of(mask: Mask) -> list[Mask]:
-    """Return the masks that a mask is the intersection of."""
-    return [part for part in (mask.parts() if isinstance(mask, And) else [mask]) if not part.hides_nothing]
+__all__ = ["split_off_keys"]
 
 
 def split_off_keys(mask: Mask) -> tuple[list[Booleans], Mask]:

@@ -9,9 +9,8 @@ import numpy as np
 
 from cqs.kernels.region import Region
 from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Or, Sinks, SlidingWindow
-from cqs.masks.algebra import intersection
+from cqs.masks.algebra import intersection, parts_of
 from cqs.masks.bands import FARTHEST
-from cqs.masks.of_keys import parts_of
 from cqs.schedule.block_sizes import PANEL
 from cqs.scores import Scores
 from cqs.storage import Storage

@@ -9,8 +9,8 @@ import numpy as np
 
 from cqs.kernels.region import Region
 from cqs.masks import And, Coverage
-from cqs.masks.algebra import intersection
-from cqs.masks.of_keys import parts_of, split_off_keys
+from cqs.masks.algebra import intersection, parts_of
+from cqs.masks.of_keys import split_off_keys
 from cqs.masks.random_pairs import RandomPairs
 from cqs.scores import Scores
 from cqs.types import Booleans
