@@ -12,7 +12,7 @@ import numpy as np
 from cqs.backend import Device
 from cqs.backend.arrays import is_on_gpu, namespace_of
 from cqs.backend.choosing import chosen_devices, numbered
-from cqs.backend.cuda import free_bytes_beside
+from cqs.backend.cuda import SHARE_OF_FREE, free_bytes_beside
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
 from cqs.errors import BudgetError, OptionError
 from cqs.gpu_blocks import for_forward_pass, has_large_stacks
@@ -25,7 +25,6 @@ from cqs.sources.remote import with_more_requests
 
 __all__ = ["Place", "choose_place", "planned"]
 
-_SHARE_OF_FREE = 0.9  # of a device's free memory that a call may use by default
 _LARGE_OUTPUT = 64 << 20  # bytes, from which a call on a GPU is worth the time to ask for free memory
 _MOST_FOR_REQUESTS = 1 << 30  # bytes of chunks that are on their way from or to remote stores
 
@@ -93,7 +92,7 @@ def choose_place(
     if chosen:
         names = numbered(device.name for device in chosen)
         if memory is None:
-            memory = int(min(device.free_bytes() for device in chosen) * _SHARE_OF_FREE)
+            memory = int(min(device.free_bytes() for device in chosen) * SHARE_OF_FREE)
         on_devices = setting(threads=1, in_flight=1, is_staged=True, devices=names, read_bytes=target.write_bytes)
         return Place(DeviceEngine(chosen, reads_ahead=source.is_staged), on_devices, memory, source, target)
     runner, is_staged = default_engine if engine is None else as_engine(engine), source.is_staged
@@ -145,7 +144,7 @@ def _within_free_memory(place: Place, plan: Plan, plan_for: Callable[[Place], Pl
     tried: projections are upper bounds, and another allocator may have memory that CUDA does not report as free.
     """
     if prod(plan.problem.out_shape) * plan.problem.itemsize >= _LARGE_OUTPUT or has_large_stacks(plan):
-        memory = int(free_bytes_beside(like_of(place.source.q)) * _SHARE_OF_FREE)
+        memory = int(free_bytes_beside(like_of(place.source.q)) * SHARE_OF_FREE)
         if plan.projected_bytes > memory > 0:
             with suppress(BudgetError, OptionError):  # some strategies take no budget
                 limited = replace(place, memory=memory)

@@ -93,6 +93,24 @@ def test_attention_with_all_that_may_be_a_tensor(cupy: ModuleType, taken: list[A
     assert_exact(on_host(out), *given, bias=bias, sink_logits=sinks)
 
 
+def test_a_model_may_compute_by_cupy(cupy: ModuleType, taken: list[Any]) -> None:  # noqa: F811
+    transformers = pytest.importorskip("transformers", minversion="5.4")
+    cqs.huggingface.register("cqs-cupy", backend="cupy")
+    given, layer = [x[None] for x in arrays("bfloat16")], transformers.AttentionInterface()["cqs-cupy"]
+    out, _ = layer(None, *(on_device(cupy, x) for x in given), None)
+    assert (out.shape, out.dtype) == ((1, 90, 4, 8), torch.bfloat16)
+    assert_exact(on_host(out), *given, is_causal=True)
+
+
+def test_layers_on_the_cpu_ignore_the_backend(cupy: ModuleType) -> None:  # noqa: F811
+    transformers = pytest.importorskip("transformers", minversion="5.4")
+    cqs.huggingface.register("cqs-cupy", backend="cupy")
+    given, layer = [torch.from_numpy(x[None]) for x in arrays()], transformers.AttentionInterface()["cqs-cupy"]
+    assert_exact(layer(None, *given, None)[0].transpose(1, 2), *given, is_causal=True)
+    with pytest.raises(BackendError, match="`backend` must be 'cupy' or None"):
+        cqs.huggingface.register(backend="cuda")
+
+
 def test_out_is_given_back_as_it_is_beside_a_new_lse(cupy: ModuleType, taken: list[Any]) -> None:  # noqa: F811
     given = arrays("bfloat16")
     into = on_device(cupy, np.zeros((4, 90, 8), DTYPES["bfloat16"]))

@@ -146,7 +146,12 @@ def test_the_search_makes_no_tasks_of_padded_caches(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize(
     ("options", "is_large"),
-    [({"is_causal": True}, True), ({"mask": cqs.masks.SlidingWindow(9)}, False), ({"memory": "1 GiB"}, False)],
+    [
+        ({"is_causal": True}, True),
+        ({"mask": cqs.masks.SlidingWindow(9)}, False),
+        ({"memory": "1 GiB"}, True),
+        ({"memory": "20 MiB"}, False),
+    ],
     ids=str,
 )
 def test_gradients_take_large_blocks_of_dense_scores(

@@ -8,15 +8,17 @@ import numpy as np
 
 from cqs.backend.arrays import viewed_by
 from cqs.broadcasting import unexpanded
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Dense, Mask
 from cqs.masks.algebra import operands_of
 from cqs.masks.deferred import Deferred
-from cqs.types import Booleans
+from cqs.types import Array, Booleans
 
-__all__ = ["unchanging"]
+__all__ = ["downloaded", "unchanging"]
 
 _AT_ONCE = 1 << 17  # pairs that are compared
 _copies: WeakValueDictionary[Hashable, Dense] = WeakValueDictionary()  # that graphs hold, by the place of the original
+_downloads: WeakValueDictionary[Hashable, Array] = WeakValueDictionary()  # likewise
 
 
 def unchanging(mask: Mask) -> Mask:
@@ -36,6 +38,19 @@ def _shared_copy(mask: Dense) -> Dense:
     copy = _copies.get(place)
     if copy is None or not _are_equal(array, copy.array):
         copy = _copies[place] = deepcopy(mask)
+    return copy
+
+
+def downloaded(mask: Array) -> Array:
+    """Copy a boolean tensor to main memory, unless an earlier call holds an equal copy there."""
+    import torch
+
+    if torch.compiler.is_compiling() or is_traced_by_torch() or is_transformed_by_torch():
+        return mask.cpu()
+    new, place = mask.cpu(), (mask.data_ptr(), mask.shape, torch.is_inference_mode_enabled())
+    copy = _downloads.get(place)
+    if copy is None or not _are_equal(new.numpy(), copy.numpy()):
+        copy = _downloads[place] = new
     return copy
 
 

@@ -6,6 +6,7 @@ from math import lcm
 from typing import Any, Never, cast
 
 from cqs.autograd.call import attention, attention_by_tokens
+from cqs.autograd.mask_copies import downloaded
 from cqs.broadcasting import broadcasts, unexpanded
 from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
@@ -159,7 +160,7 @@ def mask_or_bias(name: str, tensor: Array) -> tuple[Array, None] | tuple[None, A
     import torch
 
     if tensor.dtype == torch.bool:
-        return _of_each_once(lambda x: x.cpu(), tensor) if tensor.is_cuda else tensor, None
+        return _of_each_once(downloaded, tensor) if tensor.is_cuda else tensor, None
     if not tensor.dtype.is_floating_point:
         rule, remedy = "be booleans, or numbers to add to scores", "convert it first, as in `mask.bool()`"
         raise DTypeError.of(name, rule, str(tensor.dtype), remedy)

@@ -26,8 +26,9 @@ from cqs.errors import BackendError
 from cqs.events import Event
 from cqs.types import Array, Namespace
 
-__all__ = ["CudaDevice", "arrays_device", "cuda_number", "free_bytes_beside"]
+__all__ = ["SHARE_OF_FREE", "CudaDevice", "arrays_device", "cuda_number", "free_bytes_beside"]
 
+SHARE_OF_FREE = 0.9  # of a device's free memory that a call may use by default
 HostArray = npt.NDArray[Any]
 
 _PINNED_BYTES, _PINNED = 8 << 20, 4  # bytes of a pinned buffer, and number of buffers for each direction

@@ -138,12 +138,12 @@ class BackwardCandidate(GradientCandidate):
         """Bound the scratch memory of a thread: blocks of scores for array code, and buffers for compiled loops."""
         block_bytes = self.grain.block_bytes
         block_bytes = block_bytes if self._is_array_code else second_pass_careful_bytes(block_bytes)
-        block = BlockSizes.of(call, block_bytes, has_stacks=self._is_array_code)
+        block = BlockSizes.of(call, block_bytes, self.grain.stack if self._is_array_code else 1)
         width = call.width + call.value_width
         blocks = _BLOCKS + _CHANGES * self.setting.changes_scores + _SLOPES * self.setting.differentiates_scores
         array = (blocks * block.pairs + (4 * block.rows + 6 * block.columns) * width) * call.itemsize
         copies = 3 if self._is_array_code or self.heads_differ or self.bias is not None else 1
-        array += copies * max(call.n_queries, block.rows) * call.width * call.itemsize  # dq of a stack, or of a head
+        array += copies * block.queries * call.width * call.itemsize  # dq of a stack
         height = max(block.height, min(BACKWARD_LANES, call.n_queries) * self._is_compiled)
         mask = mask_bytes(call, height) + _MASK_BLOCKS * block.pairs * call.is_masked
         if not self._is_compiled:

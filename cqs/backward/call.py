@@ -28,7 +28,6 @@ from cqs.checks import check_axis_names, check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
-from cqs.gpu_blocks import for_second_pass
 from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.masks import Mask
 from cqs.options import Options
@@ -305,8 +304,7 @@ def _plan(
     """Return the plan; see `plan_gradients` and `BackwardCandidate` for the arguments."""
     heads_differ = any(prod(x.lead[-1:]) > 1 for x in (problem.mask, scores) if x is not None)
     make = partial(BackwardCandidate, has_rest=has_rest, heads_differ=heads_differ)
-    plan = plan_gradients(make, problem, scheduler, read, bias)
-    return for_second_pass(plan, like_of(read["q"])) if scheduler.memory is None else plan
+    return plan_gradients(make, problem, scheduler, read, bias)
 
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:

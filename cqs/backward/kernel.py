@@ -77,7 +77,7 @@ def differentiate(
     rows : QueryRows
         Queries, `(*, t, D)`. The leading axes are those of a stack of heads; there are none for one head.
     chunks : sequence of KeyChunk
-        Keys and values, `(*, s, D)` and `(*, s, E)`, side by side.
+        Keys and values, `(*, s, D)` and `(*, s, E)`, side by side. Neighbouring query heads may share a key head.
     gradients : sequence of KeyChunk
         Accumulators of dtype `dtype` for the gradients of each chunk. The contribution is added in place.
     scale, region
@@ -116,7 +116,7 @@ def differentiate(
         scaled = q * for_q
         for pieces in column_blocks(region, block, most_columns):
             places = in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks])
-            k, v = arrays.keys(chunks, places, dtype)
+            k, v = arrays.keys(chunks, places, q)
             scores = arrays.scores(scaled, k, for_scores, region)  # (*, rows, columns)
             slopes, vjps = slopes_of_cap(xp, region, scores), _change(xp, region, scores, block, pieces)
             weights, hidden = arrays.weights(scores, lse, region, block, pieces)
@@ -140,6 +140,7 @@ def differentiate(
             by_key *= scale
             add_at(by_key, places, [g.k for g in gradients])
             add_at(arrays.weighted("dv", weights.mT, dout, lambda: sees().mT), places, [g.v for g in gradients])
+            del scores, slopes, weights, hidden, dscores  # before those of the next block are made
         advance(prod(lead) * len(block))
     return dq
 
@@ -203,7 +204,10 @@ def _sums_of_diagonals(xp: Namespace, block: Array) -> Array:
 
 
 def add_at(sums: Array, places: Sequence[tuple[int, range]], arrays: Sequence[Array]) -> None:
-    """Add consecutive rows of `sums` to the places in `arrays` that they belong to."""
+    """Add consecutive rows of `sums` to the places in `arrays` that they belong to, for heads that share those."""
+    if (lead := tuple(arrays[0].shape[:-2])) != tuple(sums.shape[:-2]):
+        xp = namespace_of(sums=sums)
+        sums = xp.sum(xp.reshape(sums, (*lead, sums.shape[-3] // lead[-1], *sums.shape[-2:])), axis=-3)
     first = 0
     for n, part in places:
         arrays[n][..., part.start : part.stop, :] += sums[..., first : first + len(part), :]

@@ -17,7 +17,7 @@ from cqs.backend.threads import raise_if_stopped
 from cqs.backend.workspace import Workspace
 from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, score_gradients
-from cqs.backward.stacks import for_each_stack, has_stacks_of_entries, most_stacked
+from cqs.backward.stacks import for_each_stack
 from cqs.backward.worker import GradientResult, GradientWorker
 from cqs.engines import Engine
 from cqs.feeds import Feed
@@ -27,7 +27,7 @@ from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.numba.amx import without_amx
 from cqs.kernels.numba.kernel import attend
 from cqs.kernels.recomputed_weights import Blocks, large_rows, unseeing
-from cqs.kernels.stacked import StackRegions
+from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.schedule import Bundle, Plan, Task
 from cqs.schedule.block_sizes import blockwise_block, second_pass_careful_bytes
 from cqs.types import Array
@@ -94,15 +94,14 @@ class _SummingWorker(GradientWorker):
 
     def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
         rows, region = self.rows_of(task, bundle), Region.of(bundle, self.problem, self.scores)
-        xp, heads, regions = namespace_of(q=rows.q), tuple(rows.q.shape[:-2]), StackRegions(region, task.heads)
+        xp, regions = namespace_of(q=rows.q), regions_beside(rows.q, region, task.heads)
         sums = zeros(xp, (*rows.lse.shape, 2), rows.lse.dtype, rows.lse.device)
 
         def add(stack: Any, of_keys: Any, _: None, space: Workspace) -> None:
             some_rows, some_keys = rows_of_head(rows, stack), keys_of_head(chunks, of_keys)
             sums[(*stack, ...)] = self._of_stack(some_rows, some_keys, regions.at(stack), space)
 
-        most, G = most_stacked(rows.q, chunks, self.grain.block_bytes), chunks[0].k.shape[-3]
-        for_each_stack(add, heads, G, most, None, threads, only_entries=has_stacks_of_entries(region, heads))
+        for_each_stack(add, rows.q, chunks, region, self.grain, None, threads)
         return sums
 
     def _of_stack(self, rows: QueryRows, chunks: Sequence[KeyChunk], region: Region, space: Workspace) -> Array:
@@ -119,7 +118,7 @@ class _SummingWorker(GradientWorker):
                 continue
             q, dout = (arrays.converted(x[..., window, :], dtype) for x in (rows.q, rows.dout))
             for pieces in column_blocks(region, block, most_columns):
-                k, v = arrays.keys(chunks, in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks]), dtype)
+                k, v = arrays.keys(chunks, in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks]), q)
                 scores = arrays.scores(q * for_q, k, for_scores, region)
                 region.change(xp, scores, block, pieces)
                 weights, hidden = arrays.weights(scores, lse, region, block, pieces)

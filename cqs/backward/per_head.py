@@ -16,11 +16,10 @@ from cqs.backward.heads import Differentiate, differentiate_heads, keys_of_head,
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.short_heads import differentiate_together
-from cqs.backward.stacks import captured_of, differentiate_stacks, for_each_stack, most_stacked, share
+from cqs.backward.stacks import captured_of, differentiate_stacks, for_stacks_of_key_heads, has_stacks, share
 from cqs.kernels import KeyChunk, Region
 from cqs.kernels.stacked import StackRegions
-from cqs.schedule import HeadBlock
-from cqs.schedule.settings import BLOCK_BYTES
+from cqs.schedule import Grain, HeadBlock
 from cqs.schedule.stacks import Stack, stacks_with_first
 from cqs.schedule.task import head_in_problem
 from cqs.schedule.teams import stages
@@ -37,8 +36,8 @@ def differentiate_per_head(
     *,
     scale: float,
     region: Region,
+    grain: Grain,
     threads: int = 1,
-    block_bytes: int = BLOCK_BYTES,
     heads: HeadBlock | None = None,
     bias_sums: Array | None = None,
 ) -> Array:
@@ -51,10 +50,10 @@ def differentiate_per_head(
     The contribution to the gradient of a bias is added to `bias_sums`, `(*B, H, t, s)`, where any axis may be 1. Heads
     that add to the same part of it are computed by one thread, so that the order of additions is fixed.
     """
-    batch = rows.q.shape[:-3]
-    if (kernel is differentiate_heads or region.has_score_mod) and most_stacked(rows.q, chunks, block_bytes) > 1:
+    batch, block_bytes = rows.q.shape[:-3], grain.block_bytes
+    if (kernel is differentiate_heads or region.has_score_mod) and has_stacks(rows.q, chunks, region, grain):
         return differentiate_stacks(
-            rows, chunks, gradients, scale=scale, region=region, threads=threads, block_bytes=block_bytes, heads=heads,
+            rows, chunks, gradients, scale=scale, region=region, threads=threads, grain=grain, heads=heads,
             bias_sums=bias_sums,
         )  # fmt: skip
     if region.is_shared and bias_sums is None:
@@ -97,7 +96,7 @@ def _differentiate_heads(
         of_head = regions.at(head)
         dq[(*head, ...)] = kernel(rows_of_head(rows, (*head, None)), *of_keys, bias_sums=sums, region=of_head)[0, ...]
 
-    for_each_stack(
+    for_stacks_of_key_heads(
         add, tuple(rows.q.shape[:-2]), chunks[0].k.shape[-3], 1, bias_sums, threads, captured=captured_of(region)
     )
     return dq

@@ -13,55 +13,80 @@ from cqs.backward.heads import keys_of_head, rows_of_head
 from cqs.backward.kernel import QueryRows, differentiate
 from cqs.broadcasting import part_of
 from cqs.kernels import KeyChunk, Region
-from cqs.kernels.stacked import StackRegions
-from cqs.schedule import HeadBlock
-from cqs.schedule.stacks import Stack, stack_cuts, stack_size
+from cqs.kernels.stacked_on_gpu import regions_beside
+from cqs.schedule import Grain, HeadBlock
+from cqs.schedule.stacks import Stack, grouped_stacks, most_under_masks, stack_cuts, stack_size
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
 
-__all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "has_stacks_of_entries", "most_stacked", "share"]
+__all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "for_stacks_of_key_heads", "has_stacks", "share"]
 
 Item = TypeVar("Item")
+Add = Callable[[Stack, Stack, Array | None, Workspace], None]
 
 _ITEMS_OF_A_THREAD = 2
 
 
 def differentiate_stacks(
     rows: QueryRows, chunks: Sequence[KeyChunk], gradients: Sequence[KeyChunk], *, scale: float, region: Region,
-    threads: int, block_bytes: int, heads: HeadBlock | None, bias_sums: Array | None,
+    threads: int, grain: Grain, heads: HeadBlock | None, bias_sums: Array | None,
 ) -> Array:  # fmt: skip
     """Compute what `cqs.backward.per_head.differentiate_per_head` computes, by array code."""
     dq = empty(namespace_of(q=rows.q), rows.q.shape, gradients[0].k.dtype, rows.q.device)
-    regions = StackRegions(region, heads)
+    regions = regions_beside(rows.q, region, heads)
 
     def add(stack: Stack, of_keys: Stack, sums: Array | None, space: Workspace) -> None:
         dq[(*stack, ...)] = differentiate(
             rows_of_head(rows, stack), keys_of_head(chunks, of_keys), keys_of_head(gradients, of_keys), scale=scale,
-            region=regions.at(stack), dtype=dq.dtype, block_bytes=block_bytes, space=space, bias_sums=sums,
+            region=regions.at(stack), dtype=dq.dtype, block_bytes=grain.block_bytes, space=space, bias_sums=sums,
         )  # fmt: skip
 
-    most, heads_of_q = most_stacked(rows.q, chunks, block_bytes), tuple(dq.shape[:-2])
-    G, captured, only_entries = chunks[0].k.shape[-3], captured_of(region), has_stacks_of_entries(region, heads_of_q)
-    for_each_stack(add, heads_of_q, G, most, bias_sums, threads, captured=captured, only_entries=only_entries)
+    for_each_stack(add, rows.q, chunks, region, grain, bias_sums, threads)
     return dq
 
 
-def has_stacks_of_entries(region: Region, heads: tuple[int, ...]) -> bool:
+def has_stacks(q: Array, chunks: Sequence[KeyChunk], region: Region, grain: Grain) -> bool:
+    """Whether a call with these arrays is computed in stacks: on a GPU, or if several heads fit in a block."""
+    return grain.stack is not None or _most_stacked(q, chunks, region, grain) > 1
+
+
+def for_each_stack(
+    add: Add, q: Array, chunks: Sequence[KeyChunk], region: Region, grain: Grain, bias_sums: Array | None, threads: int
+) -> None:
+    """Call `add` for stacks of the heads of a call, in a fixed order where they add to the same.
+
+    It gets the index of the query heads, that of their key heads, the `(*, t, s)` sums of their bias, and the buffers
+    of its thread. Only on a GPU may several query heads of a stack have the same key head.
+    """
+    heads, G = tuple(q.shape[:-2]), chunks[0].k.shape[-3]
+    most, captured = _most_stacked(q, chunks, region, grain), captured_of(region)
+    if grain.stack is None:
+        only_entries = _has_stacks_of_entries(region, heads)
+        for_stacks_of_key_heads(add, heads, G, most, bias_sums, threads, captured=captured, only_entries=only_entries)
+        return
+
+    def work(stacks: tuple[Stack, Stack], space: Workspace) -> None:
+        add(*stacks, None if bias_sums is None else part_of(bias_sums, stacks[0]), space)
+
+    share(list(grouped_stacks((*heads[:-1], G, heads[-1] // G), most)), work, 1, captured)
+
+
+def _has_stacks_of_entries(region: Region, heads: tuple[int, ...]) -> bool:
     """Whether a stack has one head of many entries. A function that tells only heads apart then gets fewest calls."""
     scores = region.scores
     is_by_head = scores is not None and region.has_score_mod and scores.uses_head and not scores.uses_entry
     return is_by_head and prod(heads[:-1]) > 1
 
 
-def most_stacked(q: Array, chunks: Sequence[KeyChunk], block_bytes: int) -> int:
-    """Return the most heads in a stack, for a call with these arrays."""
-    T, D = q.shape[-2:]
-    *kv_heads, _, E = chunks[0].v.shape
-    return stack_size(prod(kv_heads), T, sum(chunk.k.shape[-2] for chunk in chunks), D + E, block_bytes)
+def _most_stacked(q: Array, chunks: Sequence[KeyChunk], region: Region, grain: Grain) -> int:
+    (H, T, D), (*kv_heads, _, E), S = q.shape[-3:], chunks[0].v.shape, region.n_columns
+    if grain.stack is None:
+        return stack_size(prod(kv_heads), T, S, D + E, grain.block_bytes)
+    return most_under_masks(grain.stack, region.mask, (H, T, S), grain.block_bytes, is_on_gpu=True)
 
 
-def for_each_stack(
-    add: Callable[[Stack, Stack, Array | None, Workspace], None],
+def for_stacks_of_key_heads(
+    add: Add,
     heads: tuple[int, ...],
     n_kv_heads: int,
     most: int,
@@ -71,10 +96,9 @@ def for_each_stack(
     captured: CapturedSums | None = None,
     only_entries: bool = False,
 ) -> None:
-    """Call `add` for stacks of at most `most` of the heads `(*B, H)`, in a fixed order where they add to the same.
+    """Do what `for_each_stack` does, for at most `most` of the heads `(*B, H)`, whose key heads are all different.
 
-    It gets the index of the query heads, that of their key heads, which are all different, the `(*, t, s)` sums of
-    their bias, and the buffers of its thread. With `only_entries`, a stack has one head of several batch entries.
+    With `only_entries`, a stack has one head of several batch entries.
     """
     *batch, H = heads
     shared, cuts = H // n_kv_heads, stack_cuts((*batch, 1 if only_entries else n_kv_heads), most)

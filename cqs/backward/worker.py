@@ -140,7 +140,7 @@ class GradientWorker:
         with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
             dq = differentiate_per_head(
                 self.differentiate, rows, chunks, of_keys, scale=self.problem.scale, region=region, threads=threads,
-                block_bytes=self.grain.block_bytes, heads=task.heads, bias_sums=of_bias,
+                grain=self.grain, heads=task.heads, bias_sums=of_bias,
             )  # fmt: skip
         sums.add_queries(bundle, dq)
 

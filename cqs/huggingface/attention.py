@@ -3,13 +3,14 @@
 from collections.abc import Callable, Collection
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, Literal
 
 import cqs.api
 from cqs.autograd.call import attention_by_tokens
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.autograd.sdpa import mask_or_bias
 from cqs.backend.arrays import is_dual, is_tensor
+from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.dlpack import in_autocast
 from cqs.engines import as_engine
 from cqs.errors import BackendError, OptionError
@@ -29,7 +30,9 @@ _OPTIONS = ("workers", "memory", "strategy", "engine")
 _NOT_CAUSAL = ("BridgeTowerSelfAttention", "ChineseCLIPVisionAttention", "MllamaTextCrossAttention")
 
 
-def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any) -> None:
+def register(
+    name: str = "cqs", *, ignore: Collection[str] = (), backend: Literal["cupy"] | None = None, **options: Any
+) -> None:
     """Register cqs as an attention implementation of `transformers`, version 5.4 or newer.
 
     Parameters
@@ -39,6 +42,9 @@ def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any)
     ignore : collection of str
         Names of tensors that a model passes on to attention, and that do not affect it. Those that cqs does not know
         are refused otherwise. Compare with the implementation "eager" before you rely on this.
+    backend : {None, "cupy"}
+        With "cupy", layers on a GPU use cuDNN and cuBLAS through CuPy, unless they are differentiated, traced or have
+        dropout. Otherwise they use operations of PyTorch, in float32.
     **options
         `workers`, `memory`, `strategy` or `engine`, as in `cqs.attention`, for every call. `memory` is the limit for
         the attention of one layer.
@@ -46,7 +52,7 @@ def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any)
     Raises
     ------
     BackendError
-        If transformers is not installed or too old.
+        If transformers is not installed or too old, or `backend` is unknown or cannot be used.
     OptionError
         If an option does not exist or has an invalid value.
 
@@ -66,6 +72,10 @@ def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any)
         raise OptionError.of(unknown, f"be one of {', '.join(_OPTIONS)}", repr(options[unknown]), "leave it out")
     if not isinstance(name, str) or not name:
         raise OptionError.of("name", "be a name", repr(name), "as in 'cqs'")
+    if backend not in (None, "cupy"):
+        raise BackendError.of("backend", "be 'cupy' or None", repr(backend), "leave it out")
+    if backend == "cupy":
+        import_cupy()
     ignored = checked_names(ignore)
     Scheduler(options.get("workers"), options.get("strategy", "auto"), options.get("memory"))
     as_engine(options.get("engine"))
@@ -77,11 +87,13 @@ def register(name: str = "cqs", *, ignore: Collection[str] = (), **options: Any)
         raise BackendError.of("transformers", "be 5.4 or newer", transformers.__version__, _INSTALL)
     torch = import_module("torch")
     implementations.add(name)
-    transformers.AttentionInterface.register(name, torch.compiler.disable(_attention(options, ignored)))
+    transformers.AttentionInterface.register(name, torch.compiler.disable(_attention(options, ignored, backend)))
     transformers.AttentionMaskInterface.register(name, torch.compiler.disable(mask_of))
 
 
-def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[..., tuple[Array, None]]:
+def _attention(
+    options: dict[str, Any], ignored: frozenset[str], backend: str | None
+) -> Callable[..., tuple[Array, None]]:
     """Return the attention function that the layers of a model call."""
 
     def attention(
@@ -125,7 +137,7 @@ def _attention(options: dict[str, Any], ignored: frozenset[str]) -> Callable[...
         else:
             by_tokens = is_better_by_tokens(query, value, options.get("memory"))
             target = empty_by_tokens(query, key, value, query.dtype) if by_tokens else None
-            attend = partial(cqs.api.attention, out=target)
+            attend = partial(cqs.api.attention, out=target, backend=backend if query.is_cuda else None)
             query, key, value = (x.detach() for x in (query, key, value))
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}

@@ -12,7 +12,7 @@ from cqs.kernels.contract import KeyChunk
 from cqs.kernels.reference import softmax_parts
 from cqs.kernels.region import Region
 from cqs.kernels.score_products import score_products
-from cqs.kernels.stacked import StackRegions
+from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.partial import Partial, copy_into, merge_unchecked
 from cqs.problem import DTYPES, dtype_name
@@ -57,11 +57,11 @@ def attend_stacks(
     Heads with masks or scores of their own share no work, and compute each other's padding. Only a GPU gains by large
     stacks of these.
     """
-    result, regions = _empty(q, chunks), StackRegions(region, heads)
+    result, regions = _empty(q, chunks), regions_beside(q, region, heads)
     (*batch, H, T, D), (G, _, E), S = q.shape, chunks[0].v.shape[-3:], region.n_columns
     numbers = STACK_NUMBERS if region.is_shared or is_on_gpu(q) else min(STACK_NUMBERS, _CACHED_NUMBERS)
     most = max(numbers // numbers_of_a_head(H // G, T, S, D + E, block_bytes), 1)
-    most = most_under_masks(most, region.mask.lead, H, T, S, min(block_bytes, BLOCK_BYTES))
+    most = most_under_masks(most, region.mask, (H, T, S), block_bytes, is_on_gpu(q))
     for stack, of_keys in grouped_stacks((*batch, G, H // G), most):
         keys = [KeyChunk(chunk.k[(*of_keys, ...)], chunk.v[(*of_keys, ...)]) for chunk in chunks]
         _attend_into(result.at(*stack, ...), q[(*stack, ...)], keys, scale, regions.at(stack), block_bytes)

@@ -98,11 +98,17 @@ class Blocks:
         shape = *parts[0].shape[:-2], sum(part.shape[-2] for part in parts), parts[0].shape[-1]
         return concatenated(parts, self._space.buffer(name, shape, np.dtype(dtype)))
 
-    def keys(
-        self, chunks: Sequence[KeyChunk], places: Sequence[tuple[int, range]], dtype: DType, of: str = ""
-    ) -> KeyChunk:
-        """Return keys and values, each `joined`. `of` names other buffers, for a second pair."""
-        return KeyChunk(*(self.joined(name + of, [c[i] for c in chunks], places, dtype) for i, name in enumerate("kv")))
+    def keys(self, chunks: Sequence[KeyChunk], places: Sequence[tuple[int, range]], q: Array, of: str = "") -> KeyChunk:
+        """Return keys and values, `joined`, with the dtype and heads of q. `of` names buffers for a second pair."""
+        k, v = (self.joined(name + of, [c[i] for c in chunks], places, q.dtype) for i, name in enumerate("kv"))
+        if k.shape[:-2] == q.shape[:-2]:
+            return KeyChunk(k, v)
+        return KeyChunk(self._repeated(k, q.shape[-3]), self._repeated(v, q.shape[-3]))
+
+    def _repeated(self, x: Array, n_heads: int) -> Array:
+        xp, (*batch, G, s, width) = self._xp, x.shape
+        of_each = xp.broadcast_to(x[..., None, :, :], (*batch, G, n_heads // G, s, width))
+        return xp.reshape(of_each, (*batch, n_heads, s, width))
 
     def scores(self, q: Array, k: Array, factor: float, region: Region) -> Array:
         """Return `q @ k.mT * factor`, for a block of a region."""

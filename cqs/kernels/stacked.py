@@ -17,7 +17,7 @@ from cqs.schedule import HeadBlock
 from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.types import Booleans, Namespace
 
-__all__ = ["StackRegions"]
+__all__ = ["StackRegions", "stack_in_problem"]
 
 
 class StackRegions:
@@ -30,9 +30,9 @@ class StackRegions:
     def at(self, stack: Stack) -> Region:
         """Return the region for blocks with an axis for each slice of `stack`.
 
-        Heads whose masks differ must be `is_short`.
+        Heads whose masks differ must be as short as `most_under_masks` demands.
         """
-        whole, stack = self._region, _in_problem(self._heads, stack)
+        whole, stack = self._region, stack_in_problem(self._heads, stack)
         others = whole.foreign, whole.scores, whole.extent
         if prod(DistinctHeads(stack, whole.mask.lead).shape) > 1:
             return _StackedMasks(whole.queries, whole.keys, whole.mask, *others, stack=stack)
@@ -54,7 +54,7 @@ class StackRegions:
         return last[1]
 
 
-def _in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
+def stack_in_problem(heads: HeadBlock | None, stack: Stack) -> Stack:
     """Turn an index into the arrays of a task into one into the `(*B, H)` of the problem."""
     if heads is None:
         return stack
@@ -72,7 +72,7 @@ class _StackedScores(Region):
     def changes(self, xp: Namespace, rows: range, pieces: Sequence[range]) -> Iterator[Change]:
         """Yield cap and bias, for all heads at once if possible, and then the calls of a `score_mod`."""
         for whole in super().changes(xp, rows, pieces):
-            for place, scores in whole.scores.biases_of_stack(xp, self.stack):
+            for place, scores in whole.scores.biases_of_stack(self.stack):
                 yield whole._replace(window=(*place, ...), scores=scores)
             if self.has_score_mod:
                 yield from self._calls(whole, rows, pieces)

@@ -1,6 +1,6 @@
 """What a map needs of memory and time, however it is cut. No tasks are created."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import gcd, prod
 from typing import NamedTuple, Self
 
@@ -159,6 +159,9 @@ class MapCandidate(PassCandidate):
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread. The compiled kernel may pass a call on to array code."""
         block_bytes = self.grain.block_bytes
+        if self.grain.stack is not None:
+            of_a_head = self._array_bytes(replace(call, batch=1, kv_heads=1, shared=1), block_bytes)
+            return min(self.grain.stack, call.n_heads) * of_a_head
         if self._is_array_code:
             return self._array_bytes(call, block_bytes)
         compiled = map_bytes(call, block_bytes, self.setting.changes_scores)

@@ -17,7 +17,6 @@ from cqs.checks import check_axis_names, check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
-from cqs.gpu_blocks import for_second_pass
 from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
@@ -233,6 +232,6 @@ def _plan(
     rows, columns = map(BinSizes.of, bins)
     make = partial(MapCandidate, rows=rows, columns=columns, computes_lse=computes_lse, has_rest=has_rest)
     if scheduler.memory is None:
-        return for_second_pass(plan_without_budget(make, problem, scheduler, inputs), like_of(inputs["q"])), 0
+        return plan_without_budget(make, problem, scheduler, inputs), 0
     best = fastest_within(make, problem, scheduler, inputs)
     return best.plan(), best.bins_bytes + best.lse_bytes * has_rest

@@ -13,7 +13,7 @@ from cqs.backend.workspace import Workspace
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
 from cqs.kernels.recomputed_weights import Blocks, unseeing
-from cqs.kernels.stacked import StackRegions
+from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.kernels.weighted_sum import weighted_sum
 from cqs.maps.bins import block_index, distinct
 from cqs.schedule import HeadBlock
@@ -78,34 +78,34 @@ def map_block(n_rows: int, width: int, block_bytes: int) -> tuple[int, int]:
 
 
 def sum_stacks(
-    arrays: MapArrays, *, scale: float, region: Region, heads: HeadBlock | None, threads: int, block_bytes: int
-) -> None:
+    arrays: MapArrays, *, scale: float, region: Region, heads: HeadBlock | None, threads: int, block_bytes: int,
+    stack: int | None = None,
+) -> None:  # fmt: skip
     """Add the weights of some queries and keys to the sums of their bins. O(t s D) operations for each head.
 
     `heads` says which heads of the problem the arrays have; None means all. Threads share them, in stacks. See
-    `cqs.kernels.Attend` for the other arguments.
+    `cqs.kernels.Attend` and `cqs.schedule.Grain` for the other arguments.
     """
-    (*shape, _, D), regions = arrays.q.shape, StackRegions(region, heads)
+    (*batch, H, T, D), G, S = arrays.q.shape, arrays.keys[0].shape[-3], region.n_columns
+    regions = regions_beside(arrays.q, region, heads)
+    most = stack or _most_on_cpu(prod(batch) * H, H // G, D, region, block_bytes)
+    most = most_under_masks(most, region.mask, (H, T, S), block_bytes, is_on_gpu=stack is not None)
 
     def work(stacks: tuple[Stack, Stack], space: Workspace) -> None:
         with plain_arithmetic():  # applies to the current thread only
             _sum_stack(arrays.of_heads(*stacks), scale, regions.at(stacks[0]), block_bytes, space)
 
     with compute_threads() as pool:
-        pool.share(_stacks(shape, shape[-1] // arrays.keys[0].shape[-3], D, region, block_bytes), work, threads)
+        pool.share(list(grouped_stacks((*batch, G, H // G), most)), work, threads)
 
 
-def _stacks(
-    shape: Sequence[int], shared: int, width: int, region: Region, block_bytes: int
-) -> list[tuple[Stack, Stack]]:
-    """Cut the heads `(*B, H)` into `grouped_stacks`."""
-    (*batch, H), T, S = shape, max(region.n_rows, 1), max(region.n_columns, 1)
+def _most_on_cpu(n_heads: int, shared: int, width: int, region: Region, block_bytes: int) -> int:
+    """Return how many heads fit in a block, and leave work for other threads."""
+    T, S = max(region.n_rows, 1), max(region.n_columns, 1)
     numbers, columns = most_together(block_bytes), min(map_block(T, width, block_bytes)[1], S)
     most = min(numbers // (T * max(columns, width)), max(numbers // (columns * max(width, 1)), 1) * shared)
     worth_a_thread = SHARED_FLOPS // max(effort(1, T, S, width), 1)
-    most = min(most, max(heads_for_threads(prod(shape), T, shared), worth_a_thread))
-    most = most_under_masks(most, region.mask.lead, H, T, S, block_bytes)
-    return list(grouped_stacks((*batch, H // shared, shared), max(most, 1)))
+    return max(min(most, max(heads_for_threads(n_heads, T, shared), worth_a_thread)), 1)
 
 
 def _sum_stack(stack: MapArrays, scale: float, region: Region, block_bytes: int, space: Workspace) -> None:

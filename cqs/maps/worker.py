@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
 import numpy as np
@@ -153,7 +154,7 @@ class MapWorker:
         rest = None if self.rest is None else _rows("rest", self.rest, block, groups)
         rows, columns = map(Bins.numbers, self.bins, (_runs(groups), _runs(bundle.keys)), task_bins)
         arrays = MapArrays(q, lse, rest, keys, rows, columns, sums)
-        add = sum_compiled if self.kernel == "numba" else sum_stacks
+        add = sum_compiled if self.kernel == "numba" else partial(sum_stacks, stack=self.grain.stack)
         add(arrays, scale=p.scale, region=region, heads=block, threads=threads, block_bytes=self.grain.block_bytes)
 
 

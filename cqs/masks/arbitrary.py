@@ -110,11 +110,11 @@ class Dense(Deferrable, EvaluatedMask):
         if not broadcasts(shape, full):
             remedy = "axes of length 1 stand for all"
             raise ShapeError.of("mask", f"broadcast to (*B, H, T, S) = {full}", f"shape {shape}", remedy)
-        if shape[-2:] == (1, n_keys) and shape[-3:-2] in ((), (1,)):
-            padding = padding_of(self.array.reshape(*shape[:-3], n_keys))
+        own = unexpanded(self.array)
+        if own.shape[-2:] == (1, n_keys) and own.shape[-3:-2] in ((), (1,)):
+            padding = padding_of(own.reshape(*own.shape[:-3], n_keys))
             if padding is not None:
                 return padding.bind(batch, n_heads, n_queries, n_keys)
-        own = unexpanded(self.array)
         if own.shape[-1] == 1 and own.shape[-2] > _FEW_ROWS and n_keys >= MANY_KEYS:
             return ChosenQueries(np.asarray(own)[..., 0])
         head_step = repeats_along(own, -3) if own.shape[-2] <= _FEW_ROWS or own.shape[-3:-2] == (1,) else 1

@@ -2,22 +2,25 @@
 
 from abc import abstractmethod
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.checks import fraction, true_or_false, whole_number
+from cqs.masks.algebra import intersection, parts_of
 from cqs.masks.deferred import Deferrable
 from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers, Namespace
 
-__all__ = ["HASH_FACTORS", "HASH_SHIFTS", "ODD", "Random", "RandomPairs"]
+__all__ = ["HASH_FACTORS", "HASH_SHIFTS", "ODD", "Bits", "Random", "RandomPairs", "split_off_random"]
 
-_Bits = npt.NDArray[np.uint32]
+Bits = npt.NDArray[np.uint32]
 
 ODD = 0x9E3779B1  # spreads the numbers of neighbouring keys over all bits
 HASH_SHIFTS, HASH_FACTORS = (16, 15, 16), (0x7FEB352D, 0x846CA68B)  # see `_hashed`
+_SIGN = 2**31  # the highest bit
 _SURELY = 2.0**-60  # a rectangle that is full or empty with a smaller probability counts as partly visible
 
 
@@ -28,7 +31,7 @@ class RandomPairs(Mask):
     is_complement: bool
 
     @abstractmethod
-    def states(self, heads: Integers) -> _Bits:
+    def states(self, heads: Integers) -> Bits:
         """Return the numbers that the hashes of some heads begin with, given indices into `(*B, H)`, `(n, axes)`."""
 
     @property
@@ -38,14 +41,34 @@ class RandomPairs(Mask):
             return range(round(self.probability * 2**32), 2**32)
         return range(round((1 - self.probability) * 2**32))
 
-    def visible_from(self, states: _Bits | np.uint32, q_idx: Integers, k_idx: Integers) -> Booleans:
+    @property
+    def is_certain(self) -> bool:
+        """Whether all pairs are hidden, or none."""
+        hidden = self.hidden_hashes
+        return hidden.stop - hidden.start in (0, 2**32)
+
+    def visible_from(self, states: Bits | np.uint32, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Compare the hash of each pair with a threshold, in heads with these `states`. All three are broadcast."""
         hidden = self.hidden_hashes
-        if hidden.stop - hidden.start in (0, 2**32):
+        if self.is_certain:
             return np.full(np.broadcast_shapes(states.shape, q_idx.shape, k_idx.shape), not hidden)
-        of_rows = _hashed(_hashed(q_idx.astype(np.uint32)) ^ states)
-        hashes = _hashed(of_rows ^ k_idx.astype(np.uint32) * np.uint32(ODD))
+        hashes = _hashed(np.bitwise_xor(*_of_tokens(states, q_idx, k_idx)))
         return hashes < np.uint32(hidden.start) if self.is_complement else hashes >= np.uint32(hidden.stop)
+
+    def hidden_on(self, xp: Namespace, device: Any, states: Bits, q_idx: Integers, k_idx: Integers) -> Array:
+        """Return `~visible_from` on a device, for a mask that is not certain. It takes 8 bytes for each pair there.
+
+        PyTorch has no arithmetic of uint32. So the same bits are computed in int32, whose shifts repeat the sign.
+        """
+        of_rows, of_columns = (xp.asarray(x.view(np.int32), device=device) for x in _of_tokens(states, q_idx, k_idx))
+        x = of_rows ^ of_columns
+        for shift, factor in zip(HASH_SHIFTS, HASH_FACTORS, strict=False):
+            x ^= _shifted(x, shift)
+            x *= factor - 2**32 * (factor >= _SIGN)
+        x ^= _shifted(x, HASH_SHIFTS[-1])
+        x ^= -_SIGN  # the unsigned number, less 2^31
+        hidden = self.hidden_hashes
+        return x >= hidden.start - _SIGN if self.is_complement else x < hidden.stop - _SIGN
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Return PARTIAL without evaluation if the rectangle is too large to be full or empty by chance."""
@@ -101,7 +124,7 @@ class Random(Deferrable, RandomPairs, PerHeadMask):
         """Return the mask of one batch entry and head."""
         return _OfHead(self.probability, int(self.states(np.array([index]))[0]), self.is_complement)
 
-    def states(self, heads: Integers) -> _Bits:
+    def states(self, heads: Integers) -> Bits:
         """Return the hash of the seed and the number of each head."""
         state = np.array([ODD], np.uint32)
         for n in range(0, max(self.seed.bit_length(), 1), 32):
@@ -117,7 +140,7 @@ class _OfHead(RandomPairs, EvaluatedMask):
     state: int
     is_complement: bool
 
-    def states(self, heads: Integers) -> _Bits:
+    def states(self, heads: Integers) -> Bits:
         """Return the state of this head, for any head."""
         return np.full(len(heads), self.state, np.uint32)
 
@@ -126,7 +149,26 @@ class _OfHead(RandomPairs, EvaluatedMask):
         return self.visible_from(np.uint32(self.state), q_idx, k_idx)
 
 
-def _hashed(x: _Bits) -> _Bits:
+def split_off_random(mask: Mask) -> tuple[Random | None, Mask]:
+    """Return a `Random` part of an intersection that is not certain, or None; and the rest of the mask."""
+    parts = () if mask.has_edges else parts_of(mask)
+    random = next((part for part in parts if type(part) is Random and not part.is_certain), None)
+    return random, mask if random is None else intersection([part for part in parts if part is not random])
+
+
+def _of_tokens(states: Bits | np.uint32, q_idx: Integers, k_idx: Integers) -> tuple[Bits, Bits]:
+    """Return a number for each query of each head, and one for each key. A pair has the hash of their exclusive or."""
+    return _hashed(_hashed(q_idx.astype(np.uint32)) ^ states), k_idx.astype(np.uint32) * np.uint32(ODD)
+
+
+def _shifted(x: Array, n_bits: int) -> Array:
+    """Shift int32 to the right as if it had no sign."""
+    x = x >> n_bits
+    x &= 2 ** (32 - n_bits) - 1
+    return x
+
+
+def _hashed(x: Bits) -> Bits:
     """Return numbers in which every bit depends on every bit of the argument, which is overwritten.
 
     This is the function "lowbias32" of C. Wellons's hash-prospector (https://github.com/skeeto/hash-prospector).

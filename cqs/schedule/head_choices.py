@@ -19,13 +19,14 @@ class HeadChoice(NamedTuple):
     entries: int = 1
 
 
-def head_choices(problem: AttentionProblem, setting: Setting) -> list[HeadChoice]:
+def head_choices(problem: AttentionProblem, setting: Setting, *, is_on_gpu: bool = False) -> list[HeadChoice]:
     """Return what to try: all batch entries, fewer if they are small, one; then half of its key heads, ..., one."""
     kv_heads, n_entries = problem.n_kv_heads if problem.n_batch_heads else 1, prod(problem.batch)
     choices = [HeadChoice(), *(choice for chunk in setting.chunks for choice in _of_chunk(problem, chunk))]
     if n_entries > 1:
         flops = 2 * problem.n_heads * problem.n_queries * problem.n_keys * (problem.width + problem.value_width)
-        entries = max(problem.batch) if flops <= (_SMALL_FOR_GPU if setting.is_for_gpu else _SMALL_ENTRY) else 1
+        small = _SMALL_FOR_GPU if is_on_gpu or setting.is_for_gpu else _SMALL_ENTRY
+        entries = max(problem.batch) if flops <= small else 1
         while entries > 1:
             choices += [HeadChoice(kv_heads, entries)] if entries < n_entries else []
             entries = -(-entries // 4)  # each choice takes time to plan

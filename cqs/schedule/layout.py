@@ -117,7 +117,7 @@ class BalancedLayout:
     @staticmethod
     def is_worth(n_workers: int, mask: Mask) -> bool:
         """Whether the closed form may be uneven, and the tiles are few enough, and quick enough, to count."""
-        return 1 < n_workers <= _MOST_BALANCED and not _is_even(mask) and mask.has_edges
+        return 1 < n_workers <= _MOST_BALANCED and not _has_equal_loads(mask) and mask.has_edges
 
     @property
     def n_tasks(self) -> int:
@@ -141,7 +141,7 @@ class BalancedLayout:
         return even_parts(self.quorums, self.mask, groups, weights, owners)
 
 
-def _is_even(mask: Mask) -> bool:
+def _has_equal_loads(mask: Mask) -> bool:
     """Whether the workers of a quorum set are known to have equal loads."""
     return mask.hides_nothing or mask == Causal()
 
@@ -244,4 +244,4 @@ def layout_of(
     quorums = CyclicQuorumSet(workers, base)
     if BalancedLayout.is_worth(workers, problem.mask) and T * T < 1 << 63:  # so that int64 can count all pairs
         return BalancedLayout(T, quorums, problem.mask)
-    return QuorumLayout(T, quorums, shares_diagonal=workers >= _LEAST_SHARING and not _is_even(problem.mask))
+    return QuorumLayout(T, quorums, shares_diagonal=workers >= _LEAST_SHARING and not _has_equal_loads(problem.mask))

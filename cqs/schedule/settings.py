@@ -46,6 +46,9 @@ class Grain:
     gap : int or None
         If it is given, a task reads only the runs of keys that its own heads see, and the gaps between them that have
         at most so many keys. Short runs of streamed keys then share a kernel call; see `cqs.schedule.gathering`.
+    stack : int or None
+        Most query heads in a block of gradients or maps on a GPU, each with scores of `block_bytes`. None means that
+        only short heads share a block, within that size.
     """
 
     kv_heads: int | None = None
@@ -55,6 +58,7 @@ class Grain:
     block_bytes: int = BLOCK_BYTES
     entries: int = 1
     gap: int | None = None
+    stack: int | None = None
 
     def __post_init__(self) -> None:
         for name in self.__slots__:

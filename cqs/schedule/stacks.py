@@ -10,8 +10,12 @@ from itertools import product
 from math import prod
 from typing import NamedTuple
 
+from cqs.masks import Mask
+from cqs.masks.random_pairs import split_off_random
+from cqs.problem import AttentionProblem
 from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.call_shape import LEAST_UNITS, SHARED_FLOPS, CallShape, effort
+from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 
 __all__ = [
@@ -28,11 +32,13 @@ __all__ = [
     "stack_cuts",
     "stack_size",
     "stacks_with_first",
+    "suits_tall_blocks",
 ]
 
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
 _SMALL_MATRIX = 1200  # scores; see sgemm_small_kernel_permit_skylakex.c of OpenBLAS
+_DENSE = 0.3  # share of visible pairs
 
 
 def stack_cuts(shape: Sequence[int], most: int) -> list[list[int | slice]]:
@@ -111,13 +117,21 @@ def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
     return 0 < n_queries * n_keys <= rows * rows and max(n_queries, n_keys) <= columns
 
 
-def most_under_masks(
-    most: int, lead: Sequence[int], n_heads: int, n_queries: int, n_keys: int, block_bytes: int
-) -> int:
-    """Limit the heads of a stack to those with the same mask, whose leading axes are `lead`, unless they `is_short`."""
-    if prod(lead) <= 1 or is_short(n_queries, n_keys, block_bytes):
+def most_under_masks(most: int, mask: Mask, shape: tuple[int, int, int], block_bytes: int, is_on_gpu: bool) -> int:
+    """Limit the heads of a stack to those with the same mask, unless they are short. `shape` is `(H, T, S)`.
+
+    A GPU hashes random masks of any heads at once, and computes the padding of caches faster than it gets more blocks.
+    """
+    (n_heads, T, S), block_bytes = shape, min(block_bytes, BLOCK_BYTES)
+    lead = (split_off_random(mask)[1] if is_on_gpu else mask).lead
+    if prod(lead) <= 1 or is_short(T, S, block_bytes) or (is_on_gpu and 0 < T * S <= block_bytes // 8):
         return most
     return min(most, n_heads if lead[-1] == 1 else 1)
+
+
+def suits_tall_blocks(problem: AttentionProblem) -> bool:
+    """Whether a GPU gains by blocks with more rows. Under a sparse mask, the host would mask most of them."""
+    return split_off_random(problem.mask)[1].has_edges and problem.most_flops >= _DENSE * problem.flops_without_mask
 
 
 def numbers_of_a_head(shared: int, n_queries: int, n_keys: int, width: int, block_bytes: int) -> int:
@@ -137,17 +151,25 @@ def stack_size(n_kv_heads: int, n_queries: int, n_keys: int, width: int, block_b
 
 
 class BlockSizes(NamedTuple):
-    """Most rows of one head in a block of derivatives; and its queries, keys and pairs over all heads of a stack."""
+    """Most rows of one head in a block of derivatives; and its rows, columns and pairs over all heads of a stack.
+
+    `queries` are the rows of all blocks of a stack.
+    """
 
     height: int
     rows: int
     columns: int
     pairs: int
+    queries: int
 
     @classmethod
-    def of(cls, call: CallShape, block_bytes: int, has_stacks: bool = True) -> "BlockSizes":
-        """Return bounds for all calls up to these sizes."""
+    def of(cls, call: CallShape, block_bytes: int, stack: int | None) -> "BlockSizes":
+        """Return bounds for all calls up to these sizes; see `Grain` for the other arguments."""
         rows, columns = blockwise_block(block_bytes)
-        n = call.batch * call.kv_heads if has_stacks else 1
         t, s = min(rows, call.n_queries), min(columns, call.n_keys)
-        return cls(t, min(n * t, columns), min(n * s, columns), min(n * t * s, rows * columns))
+        if stack is not None:
+            n = min(stack, call.n_heads)
+            return cls(t, n * t, n * s, n * t * s, n * call.n_queries)
+        n = call.batch * call.kv_heads
+        of_all = min(n * t, columns)
+        return cls(t, of_all, min(n * s, columns), min(n * t * s, rows * columns), max(call.n_queries, of_all))

@@ -30,7 +30,7 @@ def add_diagonals(xp: Namespace, scores: Array, diagonals: Array) -> None:
 
 
 def add_alibi(xp: Namespace, scores: Array, bias: ALiBi, queries: range, keys: range) -> None:
-    """Add ALiBi to scores `(..., t, s)`, in place. With NumPy, there may be a slope for each of `(..., h, t, s)`."""
+    """Add ALiBi to scores `(..., t, s)`, in place. There may be a slope for each of `(..., h, t, s)`."""
     t, s = len(queries), len(keys)
     first = queries.start + bias.single_offset - keys.start  # from the first key, so that fewer digits are lost
     if is_numpy(xp):
@@ -55,7 +55,9 @@ def _add_distances(xp: Namespace, scores: Array, slopes: Iterable[float], distan
     def subtract(slopes: Sequence[float], distances: Array) -> None:
         nonlocal scores
         if any(slopes):
-            of_heads = np.array(slopes, scores.dtype).reshape(-1, *[1] * distances.ndim) if slopes[1:] else slopes[0]
+            of_heads: Array = slopes[0]
+            if len(slopes) > 1:
+                of_heads = xp.asarray(slopes, dtype=scores.dtype, device=scores.device)[:, *[None] * distances.ndim]
             products = distances * of_heads
             scores -= _toeplitz(products, *scores.shape[-2:]) if distances.ndim == 1 else products
 

@@ -165,16 +165,16 @@ class Scores:
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
-    def biases_of_stack(self, xp: Namespace, stack: Stack) -> Iterator[tuple[Stack, "Scores"]]:
+    def biases_of_stack(self, stack: Stack) -> Iterator[tuple[Stack, "Scores"]]:
         """Yield cap and bias for several heads, an index into `(*B, H)`, each after the index of the scores it is for.
 
-        One step is enough, except that ALiBi takes one for each offset and, unless with NumPy, for each head.
+        One step is enough, except that ALiBi takes one for each offset.
         """
         bias, plain = self.bias, partial(Scores, self.softcap, heads=self.heads, n_queries=self.n_queries)
         if isinstance(bias, ALiBi):
-            steps = DistinctHeads(stack, (*shape_of(bias.offset), 1 if is_numpy(xp) else len(bias.slopes)))
-            for (*b, h), place in zip(steps.heads(), steps.places(), strict=True):
-                slopes = np.atleast_1d(bias.slopes[stack[-1] if is_numpy(xp) else h]).tolist()
+            steps = DistinctHeads(stack, (*shape_of(bias.offset), 1))
+            for (*b, _), place in zip(steps.heads(), steps.places(), strict=True):
+                slopes = np.atleast_1d(bias.slopes[stack[-1]]).tolist()
                 yield place, plain(ALiBi(slopes, entry(bias.offset, tuple(b))))
         elif isinstance(bias, Relative):
             yield (), plain(Relative(part_of(bias.table[..., None, :], stack)[..., 0, :]))

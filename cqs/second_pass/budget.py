@@ -9,19 +9,22 @@ from math import inf, prod
 from operator import itemgetter
 from typing import TypeVar
 
+from cqs.backend.arrays import is_on_gpu
+from cqs.backend.cuda import SHARE_OF_FREE, free_bytes_beside
 from cqs.call import check_memory
 from cqs.errors import BudgetError
 from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan, Scheduler, Setting
 from cqs.schedule.budget import MOST_WORKERS, settings_within, worker_choices
-from cqs.schedule.head_choices import HeadChoice, head_choices
+from cqs.schedule.head_choices import head_choices
 from cqs.schedule.lean import SMALL_BYTES, fewest_heads
 from cqs.schedule.local import LocalCut, Reach, local_choices
 from cqs.schedule.plan_cache import cached, cached_plan
 from cqs.schedule.teams import tasks_in_flight
 from cqs.second_pass.candidate import BLOCK_COSTS, PassCandidate
-from cqs.sources import Input, InputSource, cached_bytes
+from cqs.second_pass.gpu_grains import gpu_grains
+from cqs.sources import Input, InputSource, cached_bytes, like_of
 from cqs.sources.source import chunk_of, planned_chunk
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
@@ -31,10 +34,11 @@ __all__ = ["budget_beside", "fastest_within", "plan_without_budget"]
 _LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
 _LEAST_CHUNKS = 4  # of a file in a group, since those at its ends are read twice
 _LEAST_TURNS = 4  # tasks for each that runs at a time; fewer would save no memory
-_MOST_SLOWDOWN = 1.15  # by uneven work
+_MOST_SLOWDOWN = 1.15  # to save memory
 _ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
 _TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
+_MORE_ON_GPU = 3 << 30  # projected bytes, beyond the plan for a CPU, that larger blocks may take without a budget
 
 C = TypeVar("C", bound=PassCandidate)
 
@@ -65,7 +69,7 @@ def fastest_within(
     """
     memory, is_staged = parse_bytes("memory", scheduler.memory), any(x.is_staged for x in inputs.values())
     setting = replace(_with_chunks(scheduler.setting, inputs), memory=memory)  # so that engines run no more tasks
-    like = make(problem, "tiles", 1, Grain(), setting, is_staged)
+    like = make(problem, "tiles", 1, Grain(), setting, is_staged, is_on_gpu=is_on_gpu(like_of(inputs["q"])))
     best: C = cached(_fastest, replace(scheduler, setting=setting), problem, like)
     if is_staged and not best.setting.executor_workers:
         check_memory(problem, memory, best.projected_bytes)
@@ -122,7 +126,27 @@ def plan_without_budget(
         plan = _with_fewer_heads(plan, chosen, inputs)
     if is_staged:
         check_memory(problem, None, replace(chosen, grain=plan.grain).projected_bytes)
+    if is_on_gpu(q := like_of(inputs["q"])):
+        usual = replace(chosen, grain=plan.grain, is_on_gpu=True)
+        return _for_gpu(usual, scheduler.is_free, int(free_bytes_beside(q) * SHARE_OF_FREE)).plan()
     return plan
+
+
+def _for_gpu(usual: C, may_cut_heads: bool, free_bytes: int) -> C:
+    """Return the same tiles with the heads and blocks that suit a GPU: the leanest among the fast ones that fit."""
+    p, flops = usual.problem, usual.problem.most_flops
+    room = max(min(free_bytes, (least := usual.projected_bytes()) + _MORE_ON_GPU), least)
+    of_tasks = _of_heads(usual) if may_cut_heads else [usual.grain]
+    candidates = (replace(usual, grain=grain) for grain in gpu_grains(p, of_tasks))
+    timed = sorted(((c.least_seconds(flops), c) for c in candidates), key=itemgetter(0))
+    lowest = next((seconds for seconds, c in timed if c.projected_bytes() <= room), inf)
+    return min((c for seconds, c in timed if seconds <= _MOST_SLOWDOWN * lowest), key=lambda c: c.projected_bytes())
+
+
+def _of_heads(like: PassCandidate) -> list[Grain]:
+    """Return a grain for each choice of the batch entries and heads of a task."""
+    choices = head_choices(like.problem, like.setting, is_on_gpu=like.is_on_gpu)
+    return [Grain(heads.kv_heads, entries=heads.entries) for heads in choices]
 
 
 def _with_fewer_heads(plan: Plan, like: PassCandidate, inputs: Mapping[str, Input]) -> Plan:
@@ -200,8 +224,7 @@ def _families(like: C, scheduler: Scheduler) -> Iterator[Iterator[C]]:
         for cut in takewhile(lambda cut: cut.n_tasks <= MOST_WORKERS, cuts):
             yield replace(like, strategy="tiles", workers=cut.n_tasks, grain=grain, setting=setting, local=cut)
 
-    for strategy, setting, heads, block_bytes in _ways(problem, scheduler):
-        grain = Grain(heads.kv_heads, block_bytes=block_bytes, entries=heads.entries)
+    for strategy, setting, grain in _ways(like, scheduler):
         yield for_any_mask(strategy, grain, setting)
         if strategy == "tiles" and scheduler.workers is None and not outline_of(problem.mask).hides_nothing:
             yield from (by_reach(aspect, grain, setting) for aspect in _ASPECTS)
@@ -217,13 +240,17 @@ def _workers_to_try(problem: AttentionProblem, strategy: str) -> Sequence[int]:
     return [counts[i] for i in sorted({int(1.3**n) - 1 for n in range(64)}) if i < len(counts)]
 
 
-def _ways(problem: AttentionProblem, scheduler: Scheduler) -> Iterator[tuple[str, Setting, HeadChoice, int]]:
+def _ways(like: PassCandidate, scheduler: Scheduler) -> Iterator[tuple[str, Setting, Grain]]:
     """Yield everything that candidates differ in, except the number of workers."""
-    setting = scheduler.setting
+    problem, setting = like.problem, scheduler.setting
+    if like.is_on_gpu:
+        grains = list(gpu_grains(problem, _of_heads(like)))
+    else:
+        grains = [replace(heads, block_bytes=size) for heads in _of_heads(like) for size in BLOCK_COSTS]
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time
     in_teams = [replace(setting, in_flight=setting.threads >> i) for i in range(setting.threads.bit_length() - 1)]
     for strategy in scheduler.strategies_for(problem):
         fewer = [choice for choice in settings_within(problem, strategy, one_by_one) if not choice.is_spilled]
         # if not all threads fit, those that do may still be too many for one task
         apart = [replace(x, in_flight=x.threads // n) for x in fewer[1:] for n in _TEAMS if x.threads > n]
-        yield from product([strategy], [*in_teams, *fewer, *apart], head_choices(problem, setting), BLOCK_COSTS)
+        yield from product([strategy], [*in_teams, *fewer, *apart], grains)

@@ -16,6 +16,7 @@ from cqs.schedule.settings import n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
 from cqs.schedule.teams import stages
 from cqs.schedule.traffic import TaskReads, estimated_reads
+from cqs.second_pass.gpu_grains import n_blocks
 
 __all__ = ["BLOCK_COSTS", "PassCandidate"]
 
@@ -24,6 +25,7 @@ BLOCK_COSTS = {2 << 20: (1.0, 0.0), 512 << 10: (1.05, 0.1), 64 << 10: (1.7, 0.8)
 _BASE_BYTES = 1_500_000  # threads, events, mask classification and other costs that do not grow
 _FLOPS, _BYTES = 5e10, 2e9  # typical FLOP/s of a thread, and bytes/s
 _TASK_SECONDS, _CALL_SECONDS, _TILE_SECONDS = 2e-4, 6e-4, 2e-5  # of Python, on one thread at a time
+_LAUNCH_SECONDS = 1e-3  # of the operations of a block on a GPU; a guess
 _TEAM_SECONDS = 1e-3  # in which the threads that share a kernel call wait for each other
 
 
@@ -45,6 +47,8 @@ class PassCandidate(ABC):
         Whether inputs are read into memory.
     local : LocalCut, optional
         The tasks, if they are cut by what the mask leaves.
+    is_on_gpu : bool
+        Whether the arrays are on a GPU.
     """
 
     problem: AttentionProblem
@@ -54,6 +58,7 @@ class PassCandidate(ABC):
     setting: Setting
     is_staged: bool
     local: LocalCut | None = field(default=None, kw_only=True)
+    is_on_gpu: bool = field(default=False, kw_only=True)
 
     @abstractmethod
     def projected_bytes(self) -> int:
@@ -90,6 +95,8 @@ class PassCandidate(ABC):
 
     def least_seconds(self, flops: float) -> float:
         """Return a lower bound of `seconds` that is quick to find, and also holds for more workers."""
+        if self.is_on_gpu:
+            return self._seconds_of_host(flops, self.workers)
         n_threads = max(self.setting.threads, self.setting.in_flight)
         return self.relative_work * flops / (n_threads * _FLOPS) + self.n_tasks * (_TASK_SECONDS + _CALL_SECONDS)
 
@@ -168,8 +175,15 @@ class PassCandidate(ABC):
         n_calls, n_tiles = (self.n_runs, self.workers) if self.strategy == "cqs" else (1, self.n_runs)
         return _TASK_SECONDS + n_calls * of_a_call + n_tiles * _TILE_SECONDS
 
+    def _seconds_of_host(self, flops: float, n_calls: int) -> float:
+        """Return the time to launch the work of a GPU, given the kernel calls of a head. That work hardly varies."""
+        of_blocks = n_blocks(self.problem, self.grain, flops, n_calls) * _LAUNCH_SECONDS
+        return of_blocks + self.n_tasks * (_TASK_SECONDS + _CALL_SECONDS)
+
     def _seconds_of_run(self, flops: float, moved: float, more_width: int = 0) -> float:
         """Return `seconds`, given the bytes to move. A query on disk may come with `more_width` other numbers."""
+        if self.is_on_gpu:
+            return self._seconds_of_host(flops, self.workers * (self.n_runs if self.strategy == "cqs" else 1))
         p, grain, setting, n_tasks = self.problem, self.grain, self.setting, max(self.n_tasks, 1)
         task_times = self._task_times * self._imbalance
         if self._is_array_code:

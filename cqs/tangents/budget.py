@@ -69,8 +69,8 @@ class TangentCandidate(GradientCandidate):
 
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread: blocks of scores, their rows and keys, and the rows of one stack."""
-        height, rows, columns, pairs = BlockSizes.of(call, self.grain.block_bytes)
+        height, rows, columns, pairs, queries = BlockSizes.of(call, self.grain.block_bytes, self.grain.stack)
         width = call.width + call.value_width
         numbers = (_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 10 * (rows + columns) * width
-        numbers += max(call.n_queries, rows) * (2 * width + _OF_A_ROW) * (self.n_runs > 1)  # strips are joined
+        numbers += queries * (2 * width + _OF_A_ROW) * (self.n_runs > 1)  # strips are joined
         return numbers * call.itemsize + mask_bytes(call, height) + _MASK_BLOCKS * pairs * call.is_masked

@@ -194,8 +194,8 @@ def _blocks(head: Head) -> Iterator[_Block]:
         for pieces in column_blocks(region, queries, most_columns):
             raise_if_stopped()
             places = in_chunks(pieces, sizes)
-            keys = arrays.keys(head.chunks, places, head.dtype)
-            keys_dot = arrays.keys(head.chunks_dot, places, head.dtype, of="_dot")
+            keys = arrays.keys(head.chunks, places, q)
+            keys_dot = arrays.keys(head.chunks_dot, places, q, of="_dot")
             scores_dot = arrays.product("scores_dot", q_dot, keys.k.mT)
             scores_dot += arrays.product("scores", q, keys_dot.k.mT)
             scores = arrays.scores(q, keys.k, for_scores, region)

@@ -7,12 +7,12 @@ from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
 from cqs.backend.workspace import Workspace
 from cqs.backward import BiasShape, GradientResult
 from cqs.backward.heads import keys_of_head
-from cqs.backward.stacks import for_each_stack, most_stacked
+from cqs.backward.stacks import for_each_stack
 from cqs.backward.task_sums import TaskSums
 from cqs.events import Emit
 from cqs.feeds import Feed
 from cqs.kernels import Region
-from cqs.kernels.stacked import StackRegions
+from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.masks import NoMask
 from cqs.one_task import for_one_task, refuse_other_tasks, scores_of_task
 from cqs.problem import AttentionProblem
@@ -95,7 +95,7 @@ class TangentWorker:
         of_queries = sums.zeros((*q.shape[:-2], bundle.shape[0], self.kind.width(self.problem)), q)
         masked = Region.of(bundle, self.problem, self.scores)
         of_bundle = masked, replace(masked, mask=NoMask(), scores=self.scores_dot)
-        regions = [StackRegions(region, heads) for region in of_bundle]
+        regions = [regions_beside(q, region, heads) for region in of_bundle]
 
         def add(stack: Stack, of_keys: Stack, bias_sums: Array | None, space: Workspace) -> None:
             parts = {name: [strip[(*stack, ...)] for strip in x] for name, x in strips.items()}
@@ -111,6 +111,5 @@ class TangentWorker:
             else:
                 add_output_tangents(head, of_queries[(*stack, ...)])
 
-        most = most_stacked(q, keys[0], self.grain.block_bytes)
-        for_each_stack(add, tuple(q.shape[:-2]), keys[0][0].k.shape[-3], most, of_bias, threads)
+        for_each_stack(add, q, keys[0], masked, self.grain, of_bias, threads)
         sums.add_queries(bundle, of_queries)
