@@ -28,6 +28,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.schedule.plan_cache import cached_plan
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.sources import ArrayInput, InputSource, Output, Target, like_of, open_inputs, open_output, refuse_overlap
+from cqs.sources.arrays import with_swept
 from cqs.sources.overlap import is_in, refuse_shared
 from cqs.types import Array
 from cqs.units import format_bytes, parse_bytes
@@ -130,11 +131,7 @@ def prepare_call(
         target = open_output(out, problem, source)
         _refuse_overlaps(out, target, problem, bias)
         on_gpu = backend == "cupy" or devices is not None
-        options = Setting(
-            output=target.kind, output_dtype=target.dtype, keeps_lse=bool(return_lse), keeps_results=job is not None,
-            changes_scores=scores is not None, has_sink_logits=logits is not None,
-            only_caps_and_biases=scores is not None and score_mod is None,
-        )  # fmt: skip
+        options = with_swept(_options(target, scores, logits, return_lse, job), problem, bias)
 
         def decide(begun: Job | None) -> tuple[Place, Plan]:
             place = choose_place(
@@ -161,6 +158,15 @@ def _check_arguments(q: Any, k: Any, v: Any, out: Any, return_lse: bool, is_run:
     if is_of_jax(out):
         rule, remedy = "be writable", "leave it out, and take what is returned"
         raise OptionError.of("out", rule, "a JAX array, which cannot be changed", remedy)
+
+
+def _options(target: Target, scores: Scores | None, logits: Array | None, return_lse: bool, job: Any) -> Setting:
+    """Return what the call keeps and changes, as a setting without resources."""
+    return Setting(
+        output=target.kind, output_dtype=target.dtype, keeps_lse=bool(return_lse), keeps_results=job is not None,
+        changes_scores=scores is not None, has_sink_logits=logits is not None,
+        only_caps_and_biases=scores is not None and scores.score_mod is None,
+    )  # fmt: skip
 
 
 def _begun(

@@ -305,6 +305,8 @@ def _how_to_convert(name: str, dtype: str) -> str:
         return f"give the time since one moment, the same for q and k: `({name} - k.min()) / np.timedelta64(1, 's')`"
     if "timedelta64" in dtype:
         return f"give a number of units, as in `{name} / np.timedelta64(1, 's')`"
+    if dtype == "|V2":
+        return f"NumPy saves bfloat16 like that; give `{name}.view(ml_dtypes.bfloat16)`"
     if dtype in ("int16", "uint16"):
         return f"convert it first, as in `{name}.astype('float32')`, but `view` it as bfloat16 if it holds such bits"
     try:

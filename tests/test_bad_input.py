@@ -362,6 +362,7 @@ def test_an_output_over_a_bias_or_a_mask_is_refused() -> None:
     out = np.zeros(q.shape, q.dtype)
     bias = np.lib.stride_tricks.as_strided(out, (N, N), (0, out.itemsize))
     dense = np.lib.stride_tricks.as_strided(out.view(bool), (N, N), (0, 1))
+    dense[0, 1] = True  # mere padding would become a rule, before anything is written
     refused(OptionError, "`out`", "not share memory with `bias`", args=(q, k, v), out=out, bias=bias)
     for mask in (dense, ~cqs.masks.Dense(dense) & cqs.masks.Causal(3)):
         refused(OptionError, "`out`", "not share memory with `mask`", args=(q, k, v), out=out, mask=mask)

@@ -193,6 +193,7 @@ def test_a_run_with_tokens_first_writes_them_first(cli: Run, batch: tuple[int, .
     planned = json.loads(cli(f"plan {common} --lse")[1])
     report, out = json.loads(cli(f"run {common} -o out.npy --lse lse.npy")[1]), np.load("out.npy")
     assert report["plan"].items() <= planned.items()
+    assert planned["setting"]["out_chunk"][-2:] == [4, 1]
     assert tuple(report["shape"]) == out.shape == (*batch, 200, 4, 24)
     assert_exact(*(x.swapaxes(-3, -2) for x in (out, q, k, v)), is_causal=True, lse=np.load("lse.npy"))
 

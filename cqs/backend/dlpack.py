@@ -67,7 +67,8 @@ def borrowed(
         view, back = _cpu_tensor_as_numpy, _numpy_as_tensor
     else:
         return tuple(arguments.values()), lambda array: array
-    namespace_of(**{name: x for name, x in arguments.items() if is_array_api_obj(x)})
+    must_match = is_array_api_obj if _is_cuda_tensor(first) else _is_plain  # a memory map stands for its file
+    namespace_of(**{name: x for name, x in arguments.items() if must_match(x)})
     views = tuple(_viewed(name, x, view) if is_torch_array(x) else x for name, x in arguments.items())
 
     def hand_out(array: Array) -> Array:

@@ -32,7 +32,7 @@ from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.progress import Progress, counting, reporting
+from cqs.progress import Progress, Report, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -40,6 +40,7 @@ from cqs.second_pass.budget import budget_beside
 from cqs.second_pass.checks import check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, RowsOf, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input
+from cqs.sources.arrays import with_swept
 from cqs.types import Array, InputLike
 
 __all__ = ["attention_backward"]
@@ -238,16 +239,15 @@ def attention_backward(
         problem = AttentionProblem.of(inputs.q, inputs.k, inputs.v, mask=mask, is_causal=is_causal, scale=scale)
         like = like_of(inputs.q)
         stack.enter_context(arrays_device(like))
-        _check_forward(problem, like, opened, lse)
-        if dlse is not None:
-            check_dlse(dlse, lse)
+        _check_forward(problem, like, opened, lse, dlse)
         scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=score_mod is not None)
         if scores is not None and scores.score_mod is not None:
             check_differentiable(scores.score_mod, like, problem)
         name = chosen_kernel(kernel, namespace_of(q=like))
         read = {"q": inputs.q, "k": inputs.k, "v": inputs.v, **opened}
         sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, numbers))
-        scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, name, sums is not None))
+        setting = _setting(runner, like, scores, name, sums is not None)
+        scheduler = Scheduler(workers, strategy, memory, with_swept(setting, problem, bias))
         shape = BiasShape.of(bias, problem) if is_asked else None
         plan_for = partial(_plan, problem, scheduler, read, scores, shape)
         source = GradientSource(problem, inputs, **opened, lse=ArrayInput(lse[..., None]))
@@ -261,18 +261,25 @@ def attention_backward(
                 )  # fmt: skip
 
         plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
-        captured = None if scores is None else scores.captured
-        adder = GradientAdder(plan, like, bias if is_asked else None, sums, captured)
-        report = stack.enter_context(reported)
-        D, E = problem.width, problem.value_width
-        report.start(plan, effort=(3 * D + 2 * E) / (D + E))  # five products, where attention has two
-        worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain, emit=report.emit)
-        run: Any = runner.run  # engines pass on whatever the worker returns
-        run(plan, worker, counting(report, len(plan), adder.add))
-        gradients = adder.result()
-        if captured is not None:
-            captured.keep()
+        worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain)
+        gradients = _run(runner, plan, worker, stack.enter_context(reported), bias if is_asked else None, sums)
         return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
+
+
+def _run(
+    engine: Engine, plan: Plan, worker: GradientWorker, report: Report, trained_bias: Any, into: Gradients | None
+) -> Gradients | GradientsWithBias:
+    """Run the tasks of a plan, and return the sums of their results."""
+    captured = None if worker.scores is None else worker.scores.captured
+    adder = GradientAdder(plan, like_of(worker.source.inputs.q), trained_bias, into, captured)
+    D, E = plan.problem.width, plan.problem.value_width
+    report.start(plan, effort=(3 * D + 2 * E) / (D + E))  # five products, where attention has two
+    run: Any = engine.run  # engines pass on whatever the worker returns
+    run(plan, replace(worker, emit=report.emit), counting(report, len(plan), adder.add))
+    gradients = adder.result()
+    if captured is not None:
+        captured.keep()
+    return gradients
 
 
 def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:
@@ -313,8 +320,10 @@ def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any
     return {name: ArrayInput(x) for name, x in arrays.items() if isinstance(x, np.ndarray)}
 
 
-def _check_forward(problem: AttentionProblem, like: Array, opened: dict[str, Input], lse: Array) -> None:
-    """Check that output, output gradient and log-sum-exp match the problem."""
+def _check_forward(
+    problem: AttentionProblem, like: Array, opened: dict[str, Input], lse: Array, dlse: Array | None
+) -> None:
+    """Check that output, log-sum-exp and their gradients match the problem."""
     allowed = sorted({problem.dtype, problem.accumulator_dtype})
     for name, x in opened.items():
         if tuple(x.shape) != problem.out_shape:
@@ -324,3 +333,5 @@ def _check_forward(problem: AttentionProblem, like: Array, opened: dict[str, Inp
             raise DTypeError.of(name, f"be of type {' or '.join(allowed)}", dtype_name(x), "convert it first")
     namespace_of(q=like, **{name: like_of(x) for name, x in opened.items()})
     check_lse(lse, problem, like)
+    if dlse is not None:
+        check_dlse(dlse, lse)

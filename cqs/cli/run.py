@@ -105,6 +105,7 @@ def command(args: Arguments) -> int:
         trace = files.enter_context(_trace_file(targets["trace"])) if "trace" in targets else None
         if args.tokens_first and "out" in targets:
             options["out"] = files.enter_context(output_by_tokens(targets["out"], plan.problem))
+            plan = cqs.plan(*inputs, **options)  # which now knows that heads are written together
 
         def tell(event: Event) -> None:
             if isinstance(event, TaskDone):  # before its result is saved or merged
@@ -123,7 +124,8 @@ def command(args: Arguments) -> int:
             seconds = perf_counter() - started
         if write_lse is not None:
             write_lse(result[1])
-    _print(args, plan, targets, seconds, counts.counters)
+    if args.json or not args.quiet:  # to count the pairs of a mask may read all of it
+        _print(args, plan, targets, seconds, counts.counters)
     return 0
 
 
@@ -245,7 +247,7 @@ def _print(args: Arguments, plan: Plan, targets: dict[str, Path], seconds: float
         speed = {"seconds": seconds, "flop": flops, "flop_per_second": flops / seconds}
         of_job = {} if progress is None else {"job": asdict(progress)}
         print_json({**output, **speed, **of_job, "counters": asdict(counters), "plan": plan_json(plan, summary)})
-    elif not args.quiet:
+    else:
         sizes = [f"{getattr(args, name)} ({format_bytes(size_of(path))})" for name, path in targets.items()]
         rate = format_seconds(seconds) + (f", {format_count(flops / seconds)}FLOP/s" if flops else "")
         rows = [("moved", moved(counters)), ("time", rate)]

@@ -50,6 +50,7 @@ class _Swapped:
 
     def __init__(self, file: NpyOutput, shape: tuple[int, ...]) -> None:
         self._file, self.shape, self.dtype, self.path = file, shape, file.dtype, file.path
+        self.chunk = *(1 for _ in shape[:-3]), shape[-3], 1, shape[-1]  # so that plans keep the heads together
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write rows of some heads; see `Output`. Unless these are all heads, each token takes a write of its own."""

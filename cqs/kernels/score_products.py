@@ -8,7 +8,7 @@ from cqs.types import Array, Namespace
 
 __all__ = ["score_products"]
 
-_SHORT_SUM = 32  # products
+_SHORT_SUM = 32  # products; the compiled loops take fewer of narrow heads, but here each part costs two operations
 
 
 def score_products(xp: Namespace, q: Array, k: Array, region: Region) -> Array:

@@ -4,6 +4,7 @@ import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any, Never
 
@@ -24,13 +25,14 @@ from cqs.maps.budget import BinSizes, MapCandidate
 from cqs.maps.worker import MapWorker
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
-from cqs.progress import Progress, counting, reporting
+from cqs.progress import Progress, Report, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
 from cqs.second_pass.checks import check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input
+from cqs.sources.arrays import with_swept
 from cqs.types import Array, Floats, InputLike
 
 __all__ = ["attention_map"]
@@ -168,7 +170,8 @@ def attention_map(
             checked_sink_logits(sink_logits, problem, like)
         if is_given := lse is not None:
             check_lse(lse, problem, like)
-        scheduler = Scheduler(workers, strategy, memory, _setting(runner, like, scores, kernel))
+        setting = _setting(runner, like, scores, kernel)
+        scheduler = Scheduler(workers, strategy, memory, with_swept(setting, problem, bias))
         planning = partial(_plan, problem, scheduler, inputs, bins, computes_lse=lse is None)
         plan, held = planning(has_rest=False)
         options: dict[str, Any] = {"softcap": softcap, "bias": bias, "sink_logits": sink_logits, "engine": runner}
@@ -186,16 +189,21 @@ def attention_map(
             with budget_beside(memory, held, "for the huge log-sum-exps") as left:
                 errors = rounding_errors(problem, q, k, lse, workers=workers, memory=left, kernel=kernel, **options)
             rest = ArrayInput(errors[..., None])
-        adder, read = MapAdder(plan, bins), (inputs["q"], inputs["k"], ArrayInput(lse[..., None]))
-        report = stack.enter_context(reported)  # only now, since two bars cannot be shown at once
-        report.start(plan, effort=0.5)  # one of the two products
-        worker = MapWorker(problem, *read, bins, scores, plan.grain, report.emit, rest=rest, kernel=plan.setting.kernel)
-        run: Any = runner.run  # engines pass on whatever the worker returns
-        run(plan, worker, counting(report, len(plan), adder.add))
-        weights = adder.result()
+        read = inputs["q"], inputs["k"], ArrayInput(lse[..., None])
+        worker = MapWorker(problem, *read, bins, scores, plan.grain, rest=rest, kernel=plan.setting.kernel)
+        weights = _run(runner, plan, worker, stack.enter_context(reported))  # only now: one bar is shown at a time
         if is_given and rest is None:  # huge scores have sums far from 1 anyway
             _warn_of_sums(weights, lse)
         return hand_out(xp.asarray(weights, device=like.device))
+
+
+def _run(engine: Engine, plan: Plan, worker: MapWorker, report: Report) -> Floats:
+    """Run the tasks of a plan, and return the map."""
+    adder = MapAdder(plan, worker.bins)
+    report.start(plan, effort=0.5)  # one of the two products
+    run: Any = engine.run  # engines pass on whatever the worker returns
+    run(plan, replace(worker, emit=report.emit), counting(report, len(plan), adder.add))
+    return adder.result()
 
 
 def _warn_of_sums(weights: Floats, lse: Array) -> None:

@@ -127,7 +127,15 @@ class Dense(Deferrable, EvaluatedMask):
         """Evaluate the rectangle for every head, block by block, until two pairs differ. Its size is not limited."""
         of_axes = zip((rows, cols), self.array.strides[-2:], strict=True)
         rows, cols = (part if stride else part[:1] for part, stride in of_axes)  # one of a broadcast axis is enough
+        if self._storage is Storage.TRANSPOSED:
+            return Dense(self.array.mT).classify(cols, rows)
         return self._evaluated(rows, cols, math.inf)
+
+    def count(self, rows: range, cols: range) -> int:
+        """Count the visible pairs in the order in which they are stored."""
+        if self._storage is Storage.TRANSPOSED:
+            return Dense(self.array.mT).count(cols, rows)
+        return Mask.count(self, rows, cols)
 
     def _columns_seen(self, rows: range, cols: range) -> Iterator[tuple[int, Booleans]]:
         return Mask._columns_seen(self, rows if self.array.strides[-2] else rows[:1], cols)

@@ -9,7 +9,7 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.settings import Grain, Setting, block_steps
 from cqs.schedule.traffic import TaskReads
 
-__all__ = ["blocks_of_chunk", "read_of_chunks", "writes_of_chunk"]
+__all__ = ["blocks_of_chunk", "read_of_chunks", "read_of_pairs", "writes_of_chunk"]
 
 Chunk = tuple[int, ...]
 
@@ -38,6 +38,14 @@ def read_of_chunks(
     )
     query_bytes = reads.queries * p.n_batch_heads * (p.width + more_width) * p.itemsize
     return of_queries * query_bytes + of_keys * reads.keys * p.input_bytes(0, 1)
+
+
+def read_of_pairs(problem: AttentionProblem, grain: Grain, setting: Setting, flops: float) -> float:
+    """Return the bytes that are read of a mask or bias that does not stay cached, given the operations of attention."""
+    if not setting.swept_chunk:
+        return 0.0
+    visible = flops / max(problem.flops_without_mask, 1)
+    return visible * setting.swept_bytes * blocks_of_chunk(problem, grain, setting.swept_chunk)
 
 
 def writes_of_chunk(problem: AttentionProblem, grain: Grain, n_groups: int, chunk: Chunk) -> float:

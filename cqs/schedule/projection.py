@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 
 from cqs.problem import AttentionProblem
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.chunks import read_of_chunks, writes_of_chunk
+from cqs.schedule.chunks import read_of_chunks, read_of_pairs, writes_of_chunk
 from cqs.schedule.cost import Rates, Run, scattering_seconds
 from cqs.schedule.gathering import reads_scattered_keys
 from cqs.schedule.layout import GridLayout
@@ -90,7 +90,8 @@ class Projection(ABC):
         if reads_scattered_keys(p.mask, setting):
             call = CallShape.of(p, grain, self.sizes)
             scattering = n_head_blocks(p, grain) * scattering_seconds(p.mask, call, grain.block_bytes, reads)
-        return scattering + Run(
+        sweeping = read_of_pairs(p, grain, setting, flops) / rates.bytes  # kernels wait for the pages of a map
+        return scattering + sweeping + Run(
             flops, traffic(p, reads, setting, self.result_dtype), self.workers, n_head_blocks(p, grain), reads,
             read_of_chunks(p, grain, reads, setting), writes, setting,
             is_streamed=self.grain.is_streamed, is_summed=not self.completes_each, heaviest=self._heaviest,

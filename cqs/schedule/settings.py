@@ -135,6 +135,9 @@ class Setting:
     query_chunk, key_chunk, out_chunk : tuple of int
         Shape of the chunks on disk of q, of k or v, and of the output: `(*B, H, tokens)`, in query heads. Empty if any
         slice can be read, or written.
+    swept_bytes, swept_chunk : int, tuple of int
+        Size of a mask or bias in a mapped file that does not stay cached, and the batch entries and heads that share
+        each of its numbers, as a chunk. Every block of these heads reads it again.
     memory : int or None
         Memory budget in bytes. With devices, the budget of each device.
     devices : tuple of str
@@ -164,12 +167,20 @@ class Setting:
     query_chunk: tuple[int, ...] = ()
     key_chunk: tuple[int, ...] = ()
     out_chunk: tuple[int, ...] = ()
+    swept_bytes: int = 0
+    swept_chunk: tuple[int, ...] = ()
     memory: int | None = None
     devices: tuple[str, ...] = ()
     passed_over: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("query_chunk", "key_chunk", "out_chunk", "devices"):  # JSON has lists instead of tuples
+        for name in (
+            "query_chunk",
+            "key_chunk",
+            "out_chunk",
+            "swept_chunk",
+            "devices",
+        ):  # JSON has lists instead of tuples
             object.__setattr__(self, name, tuple(getattr(self, name)))
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
 
@@ -184,7 +195,7 @@ class Setting:
         least = min(setting.threads, setting.in_flight, setting.call_parts + 1, setting.executor_workers + 1)
         if least < 1 or setting.output_dtype not in (None, *DTYPES):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
-        are_sizes = all(type(n) is int and n > 0 for chunk in setting.chunks for n in chunk)
+        are_sizes = all(type(n) is int and n > 0 for chunk in (*setting.chunks, setting.swept_chunk) for n in chunk)
         if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
             raise ValueError("the chunks or the devices")
         return setting

@@ -8,7 +8,7 @@ from cqs.problem import AttentionProblem
 from cqs.quorum import CyclicQuorumSet
 from cqs.schedule import Grain, Plan, Setting
 from cqs.schedule.budget import cover_size
-from cqs.schedule.chunks import read_of_chunks
+from cqs.schedule.chunks import read_of_chunks, read_of_pairs
 from cqs.schedule.cost import Rates, decoding_seconds
 from cqs.schedule.local import LocalCut
 from cqs.schedule.memory import objects_bytes
@@ -190,7 +190,7 @@ class PassCandidate(ABC):
             slowdown, serial = BLOCK_COSTS[grain.block_bytes]
             task_times = slowdown * max(task_times, 0 if setting.executor_workers else serial * n_tasks)
         seconds = self.relative_work * flops / n_tasks / _FLOPS * task_times
-        seconds += n_tasks * self._python_seconds + moved / _BYTES
+        seconds += n_tasks * self._python_seconds + (moved + read_of_pairs(p, grain, setting, flops)) / _BYTES
         if not setting.chunks:
             return seconds
         reads = self._reads

@@ -1,5 +1,7 @@
 """Checks of the log-sum-exp and the kernel that a second pass is given."""
 
+import os
+
 from cqs.backend.arrays import is_numpy, namespace_of
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.kernels.numba.modules import missing
@@ -15,6 +17,7 @@ def check_lse(lse: Array, problem: AttentionProblem, like: Array) -> None:
     """Raise an error unless this may be the log-sum-exp of the problem, in the library of `like`."""
     if not hasattr(lse, "shape") or not hasattr(lse, "dtype"):
         rule, remedy = "be an array", "take it from `cqs.attention(..., return_lse=True)`"
+        remedy = "give `np.load(path, mmap_mode='r')`" if isinstance(lse, str | os.PathLike) else remedy
         raise BackendError.of("lse", rule, type(lse).__name__, remedy)
     if tuple(lse.shape) != problem.lse_shape:
         remedy = "give what `cqs.attention` returned"

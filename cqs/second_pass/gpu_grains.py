@@ -16,6 +16,7 @@ from cqs.schedule.stacks import most_under_masks, numbers_of_a_head, suits_tall_
 __all__ = ["gpu_grains", "n_blocks"]
 
 _NUMBERS = tuple(1 << n for n in (25, 24, 23, 21, 19, 17, 14))  # of a block, over all of its heads
+_MASKED_ROWS = 512  # of a stack, whose edges take about as many operations to hide as a block takes to compute
 _TALL = ARRAY_BLOCK_BYTES // 4, ARRAY_BLOCK_BYTES
 
 
@@ -40,8 +41,9 @@ def n_blocks(p: AttentionProblem, grain: Grain, flops: float, n_calls: int) -> f
     """Estimate the blocks of a pass, given the operations of attention and the kernel calls of a head."""
     rows, columns = blockwise_block(grain.block_bytes)
     of_rows = max(-(-p.n_keys // columns) * flops / max(p.flops_without_mask, 1), 1)
+    of_mask = 0 if p.mask.hides_nothing else p.n_queries / _MASKED_ROWS
     n_stacks = n_head_blocks(p, grain) * -(-_n_heads(p, grain) // (grain.stack or 1))
-    return n_stacks * (-(-p.n_queries // rows) * of_rows + n_calls - 1)
+    return n_stacks * (-(-p.n_queries // rows) * of_rows + of_mask + n_calls - 1)
 
 
 def _n_heads(p: AttentionProblem, grain: Grain) -> int:

@@ -1,6 +1,6 @@
 """Arrays in memory, as inputs and as outputs."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf, prod
 
 import numpy as np
@@ -15,14 +15,16 @@ from cqs.backend.arrays import (
     namespace_of,
     overlaps_itself,
 )
+from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
 from cqs.machine import total_memory
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
+from cqs.schedule import Setting
 from cqs.sources.output import check_output, steps
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "check_writeable", "refuse_overlap"]
+__all__ = ["ArrayInput", "ArrayOutput", "allocate_out", "check_out", "check_writeable", "refuse_overlap", "with_swept"]
 
 _ARRAYS = 4  # that share the memory of the machine: q, k, v and the output
 
@@ -54,12 +56,29 @@ class ArrayInput:
         x = self.array
         if not isinstance(x, np.ndarray) or not 0 < x.strides[-3] < x.strides[-2] or min(x.shape[-3:-1]) <= 1:
             return False
-        is_large = _ARRAYS * x.shape[-2] * x.strides[-2] > (total_memory() or inf)  # in each batch entry
-        return is_large and not (x.base if isinstance(x.base, np.ndarray) else x).flags.owndata
+        of_an_entry = max(x.shape[axis] * x.strides[axis] for axis in (-2, -1))
+        return _may_leave_memory(x, _ARRAYS * of_an_entry)
 
     def read(self, lead: HeadIndex, start: int, stop: int) -> Array:
         """Return a view of some tokens, of some heads or all heads."""
         return self.array[..., start:stop, :] if lead is None else self.array[(*lead, slice(start, stop), slice(None))]
+
+
+def with_swept(setting: Setting, problem: AttentionProblem, bias: object) -> Setting:
+    """Return a setting that knows the largest mask or bias, if that may be a mapped file that does not stay cached."""
+    arrays = [unexpanded(x) for x in (*problem.mask.arrays, bias) if isinstance(x, np.ndarray)]
+    x = max((x for x in arrays if _may_leave_memory(x, 2 * x.nbytes)), key=lambda x: x.nbytes, default=None)
+    if x is None:
+        return setting
+    heads = problem.lse_shape[:-1]
+    lead = ((1,) * len(heads) + x.shape[:-2])[-len(heads) :]
+    sharing = (max(n, 1) if own == 1 else 1 for n, own in zip(heads, lead, strict=True))
+    return replace(setting, swept_bytes=x.nbytes, swept_chunk=(*sharing, 1))
+
+
+def _may_leave_memory(x: Array, n_bytes: int) -> bool:
+    """Whether a NumPy array may be the map of a file, and the machine cannot cache so many bytes."""
+    return not (x.base if isinstance(x.base, np.ndarray) else x).flags.owndata and n_bytes > (total_memory() or inf)
 
 
 @dataclass(slots=True, eq=False)

@@ -31,6 +31,7 @@ from cqs.types import Array
 
 __all__ = [
     "NOWHERE",
+    "NOWHERE_BY_TOKENS",
     "Target",
     "file_dtype",
     "in_memory",
@@ -42,6 +43,7 @@ __all__ = [
 ]
 
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
+NOWHERE_BY_TOKENS = object()  # the same for a file that has the heads of each token side by side
 
 PathLike = str | os.PathLike[str]
 _OTHER_FORMATS = {  # and how to open them
@@ -173,8 +175,9 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         If `out` does not fit the problem, is also an input, belongs to another library, or cannot be created.
     """
     like = like_of(source.q)
-    if out is NOWHERE:
-        return Target("written", file_dtype(problem), _refuse_to_open)
+    if out is NOWHERE or out is NOWHERE_BY_TOKENS:
+        chunk = () if out is NOWHERE else (*(1 for _ in problem.batch), max(problem.n_heads, 1), 1)
+        return Target("written", file_dtype(problem), _refuse_to_open, chunk=chunk)
     if out is None:
         return Target("new", problem.dtype, lambda: ArrayOutput(allocate_out(problem, like), is_new=True))
     if isinstance(out, (str, os.PathLike)):
