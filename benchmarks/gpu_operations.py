@@ -24,7 +24,7 @@ from cqs.scores import ALiBi
 LLAMA, GPT, BERT = (1, 32, 8, 8192, 8192, 128), (8, 12, 12, 1024, 1024, 64), (32, 12, 12, 512, 512, 64)
 CASES: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
     ("causal", LLAMA, {"is_causal": True}),
-    ("causal, 2 GiB", LLAMA, {"is_causal": True, "memory": "2 GiB"}),
+    ("causal, budget of 2 GiB", LLAMA, {"is_causal": True, "memory": "2 GiB"}),
     ("window of 1024", LLAMA, {"mask": SlidingWindow(1024)}),
     ("causal, ALiBi", LLAMA, {"is_causal": True, "bias": ALiBi.standard(32)}),
     ("causal", GPT, {"is_causal": True}),

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from budgets import plans
 from fake_cupy import Machine
 from test_arrays_on_gpus import on_gpu  # noqa: F401
 from test_attention_on_gpu import cupy  # noqa: F401
@@ -17,7 +18,7 @@ from test_blockwise_stacks import OPTIONS, K, Q, V, shapes_of_blocks
 import cqs
 from cqs.autograd.mask_copies import downloaded
 from cqs.kernels.recomputed_weights import Blocks
-from cqs.masks import Causal, Dense, KeyLengths, Random, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Random, SlidingWindow
 from cqs.masks.random_pairs import _hashed
 from cqs.scores import numbers_of, with_numbers
 from cqs.testing import assert_exact, assert_exact_gradients
@@ -93,6 +94,13 @@ def test_functions_get_the_heads_of_a_stack(upload: Any) -> None:
     assert_exact_gradients((dq / factors, dk, dv), DOUT, Q * factors, K, V, mask=options["mask"])
 
 
+def test_differentiated_functions_get_small_blocks(upload: Any) -> None:
+    x = upload(np.ones((8, 512, 4), np.float32))
+    with heads_of_blocks() as counts:
+        cqs.attention_backward(x, x, x, x, x, x[..., 0], score_mod=lambda s, b, h, i, j: s.tanh())
+    assert max(counts) == 2
+
+
 @pytest.mark.parametrize("library", ["numpy", "torch", "array_api_strict"])
 @pytest.mark.parametrize("probability", [1e-3, 0.5, 0.9])
 @pytest.mark.parametrize("is_complement", [False, True])
@@ -119,6 +127,18 @@ def test_the_host_hashes_few_pairs_of_long_heads(upload: Any) -> None:
     assert_exact_gradients(gradients, x, x, y, y, mask=mask)
 
 
+def test_many_documents_are_cut_into_groups_of_queries(upload: Any) -> None:
+    x, mask = np.random.default_rng(0).standard_normal((2, 33_000, 32), np.float32), Documents([100] * 330)
+    arrays = x, x, x[:1], x[:1], *cqs.attention(x, x[:1], x[:1], mask=mask, return_lse=True)
+    with plans() as chosen:
+        gradients = cqs.attention_backward(*map(upload, arrays), mask=mask)
+    assert chosen[-1].local is not None
+    assert chosen[-1].grain.stack == 2
+    found = [gradient.cpu().numpy() for gradient in gradients]
+    apart = [y.reshape(-1, 330, 100, 32).swapaxes(0, 1)[::41] for y in (*found, *arrays[:4])]
+    assert_exact_gradients(apart[:3], *apart[3:])
+
+
 def test_an_infinite_value_does_not_reach_rows_that_drop_it(upload: Any) -> None:
     v, options = V.copy(), CASES["dropout"]
     v[1, 1, 7] = np.inf
@@ -135,6 +155,13 @@ def test_padded_caches_share_blocks(upload: Any) -> None:
     assert_exact(out, q, k, k, mask=mask)
 
 
+def test_the_padding_of_long_caches_is_skipped(upload: Any) -> None:
+    k = upload(np.ones((2, 1, 20_000, 4), np.float32))
+    with shapes_of_blocks() as shapes:
+        cqs.attention(k[..., :1, :], k, k, mask=KeyLengths([20_000, 7]))
+    assert sum(map(prod, shapes)) == 20_007
+
+
 @pytest.mark.parametrize("mib", [4, 12, 40])
 @pytest.mark.parametrize("mask", [None, Random(0.9) & Causal()], ids=["plain", "dropout"])
 def test_stacks_stay_within_a_budget(machine: Machine, mask: Any, mib: int) -> None:
@@ -145,6 +172,7 @@ def test_stacks_stay_within_a_budget(machine: Machine, mask: Any, mib: int) -> N
     pool.set_limit(pool.used_bytes() + (mib << 20))
     cqs.attention_backward(q, q, k, k, q, lse, mask=mask, memory=mib << 20)
     cqs.attention_backward(q, q, k, k, q, lse, mask=mask)  # within the free memory
+    cqs.attention_map(q, k, lse + 9, rows=8, columns=8, mask=mask, memory=mib << 20)
 
 
 def test_layers_share_the_download_of_a_mask() -> None:

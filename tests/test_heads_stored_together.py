@@ -10,8 +10,10 @@ import zarr
 
 import cqs
 from cqs.backend import HostDevice
+from cqs.engines import LocalEngine
 from cqs.masks import Coverage, Dense, SlidingWindow
 from cqs.sources import ArrayInput
+from cqs.sources.opening import NOWHERE_BY_TOKENS
 from cqs.testing import assert_exact, assert_exact_gradients
 
 X = np.random.default_rng(0).standard_normal((8, 8192, 32), np.float32)
@@ -97,6 +99,15 @@ def test_tensors_take_memory_maps_as_they_take_files(tmp_path: Path) -> None:
     assert_exact_gradients(cqs.attention_backward(x, x, x, x, out, lse, bias=bias), x, x, x, x, bias=bias)
     with pytest.raises(cqs.CQSError, match="mmap_mode"):
         cqs.attention_backward(x, x, x, x, out, tmp_path / "lse.npy")
+    with pytest.raises(cqs.CQSError, match="same library"):
+        cqs.autograd.attention(x, x, x, bias=np.load(tmp_path / "bias.npy", mmap_mode="r+"))
+
+
+def test_an_output_with_tokens_first_is_written_in_groups_of_queries() -> None:
+    x = np.broadcast_to(np.ones(128, np.float32), (32, 1 << 15, 128))
+    plan = cqs.plan(x, x, x, mask=WINDOW, out=NOWHERE_BY_TOKENS, engine=LocalEngine(2))
+    assert len(plan) == plan.workers
+    assert plan.projected_bytes < x.nbytes / 4
 
 
 def test_a_transposed_mask_is_counted_and_classified() -> None:

@@ -67,8 +67,8 @@ def borrowed(
         view, back = _cpu_tensor_as_numpy, _numpy_as_tensor
     else:
         return tuple(arguments.values()), lambda array: array
-    must_match = is_array_api_obj if _is_cuda_tensor(first) else _is_plain  # a memory map stands for its file
-    namespace_of(**{name: x for name, x in arguments.items() if must_match(x)})
+    arrays = {name: x for name, x in arguments.items() if is_array_api_obj(x)}
+    namespace_of(**{name: x for name, x in arrays.items() if _is_cuda_tensor(first) or not _stands_for_file(x)})
     views = tuple(_viewed(name, x, view) if is_torch_array(x) else x for name, x in arguments.items())
 
     def hand_out(array: Array) -> Array:
@@ -171,6 +171,11 @@ def _viewed(name: str, tensor: Array, view: Callable[[Array], Array]) -> Array:
 def _is_plain(array: object) -> bool:
     """Whether a result is an array in memory. Memory maps are excluded: writing to a read-only one would crash."""
     return bool(is_array_api_obj(array)) and not isinstance(array, np.memmap)
+
+
+def _stands_for_file(array: object) -> bool:
+    """Whether this is a read-only memory map. PyTorch would not notice a change of a writeable one."""
+    return isinstance(array, np.memmap) and not array.flags.writeable
 
 
 def _is_cuda_tensor(x: object) -> bool:

@@ -140,7 +140,7 @@ def differentiate(
             by_key *= scale
             add_at(by_key, places, [g.k for g in gradients])
             add_at(arrays.weighted("dv", weights.mT, dout, lambda: sees().mT), places, [g.v for g in gradients])
-            del scores, slopes, weights, hidden, dscores  # before those of the next block are made
+            del scores, weights, hidden, dscores  # the hashes of the next block may need their room
         advance(prod(lead) * len(block))
     return dq
 

@@ -92,7 +92,7 @@ def register(
 
 
 def _attention(
-    options: dict[str, Any], ignored: frozenset[str], backend: str | None
+    options: dict[str, Any], ignored: frozenset[str], backend: str | None = None
 ) -> Callable[..., tuple[Array, None]]:
     """Return the attention function that the layers of a model call."""
 

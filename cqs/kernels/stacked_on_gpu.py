@@ -42,7 +42,10 @@ class _Thinning(StackRegions):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Thinned(Region):
-    """The blocks of the region `rest`, in which a random mask hides further pairs."""
+    """The blocks of the region `rest`, in which a random mask hides further pairs.
+
+    It only serves array code, which asks by the methods below. The others know nothing of the random mask.
+    """
 
     rest: Region
     random: Random

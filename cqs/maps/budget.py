@@ -1,6 +1,6 @@
 """What a map needs of memory and time, however it is cut. No tasks are created."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import gcd, prod
 from typing import NamedTuple, Self
 
@@ -159,9 +159,6 @@ class MapCandidate(PassCandidate):
     def _scratch_bytes(self, call: CallShape) -> int:
         """Bound the scratch memory of a thread. The compiled kernel may pass a call on to array code."""
         block_bytes = self.grain.block_bytes
-        if self.grain.stack is not None:
-            of_a_head = self._array_bytes(replace(call, batch=1, kv_heads=1, shared=1), block_bytes)
-            return min(self.grain.stack, call.n_heads) * of_a_head
         if self._is_array_code:
             return self._array_bytes(call, block_bytes)
         compiled = map_bytes(call, block_bytes, self.setting.changes_scores)
@@ -175,8 +172,13 @@ class MapCandidate(PassCandidate):
         together = min(most_together(block_bytes), call.n_heads * max(call.n_queries, D) * max(call.n_keys, D))
         pairs = max(rows * columns, min(together, call.n_heads * call.n_queries * call.n_keys))
         tokens = max((rows + columns) * D, min(2 * together, call.n_heads * (call.n_queries + call.n_keys) * D))
-        n_bytes = ((_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 4 * tokens) * a
-        n_bytes += 3 * max(call.n_queries, min(together, call.n_heads * call.n_queries)) * a  # copies of lse
+        n_rows = max(call.n_queries, min(together, call.n_heads * call.n_queries))
         widest = min(map_block(1, D, block_bytes)[1], call.n_keys)
+        if self.grain.stack is not None:
+            n = min(self.grain.stack, call.n_heads)
+            pairs, n_rows = n * min(pairs, rows * widest), n * call.n_queries
+            tokens = (n * rows + max(n // max(call.shared, 1), 1) * widest) * D
+        n_bytes = ((_BLOCKS + _CHANGES * self.setting.changes_scores) * pairs + 4 * tokens) * a
+        n_bytes += 3 * n_rows * a  # copies of lse
         n_bytes += 4 * BINS_AT_ONCE * max(rows, widest) * a
         return n_bytes + mask_bytes(call, rows) + _MASK_BLOCKS * pairs * call.is_masked

@@ -112,7 +112,7 @@ class Dense(Deferrable, EvaluatedMask):
             raise ShapeError.of("mask", f"broadcast to (*B, H, T, S) = {full}", f"shape {shape}", remedy)
         own = unexpanded(self.array)
         if own.shape[-2:] == (1, n_keys) and own.shape[-3:-2] in ((), (1,)):
-            padding = padding_of(own.reshape(*own.shape[:-3], n_keys))
+            padding = padding_of(np.broadcast_to(own.reshape(*own.shape[:-3], n_keys), (*shape[:-3], n_keys)))
             if padding is not None:
                 return padding.bind(batch, n_heads, n_queries, n_keys)
         if own.shape[-1] == 1 and own.shape[-2] > _FEW_ROWS and n_keys >= MANY_KEYS:

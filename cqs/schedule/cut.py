@@ -30,8 +30,9 @@ class Cut:
     grain: Grain
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the cut as plain JSON values."""
-        return asdict(self) | {"base": None if self.base is None else list(self.base)}
+        """Return the cut as plain JSON values. The `stack` of its grain is left out if there is none."""
+        grain = {name: x for name, x in asdict(self.grain).items() if x or name != "stack"}
+        return asdict(self) | {"base": None if self.base is None else list(self.base), "grain": grain}
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Self:

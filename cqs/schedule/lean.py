@@ -39,7 +39,8 @@ def lean_plan(plan: Plan) -> Plan:
     p, setting = plan.problem, plan.setting
     if not holds_copies(p, setting) or _held_bytes(plan, p.n_queries, p.n_keys) <= SMALL_BYTES:
         return plan
-    if not (setting.is_staged or setting.out_chunk):  # else each group would read the keys, or write a chunk, again
+    has_tall_chunks = prod(setting.out_chunk[-1:]) > 1
+    if not (setting.is_staged or has_tall_chunks):  # else each group would read the keys, or write a chunk, again
         plan = _with_fewer_queries(plan)
     sizes, shared = plan.sizes, p.n_heads // p.n_kv_heads
 

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import lru_cache
 from math import prod
 from typing import Any, Self
@@ -177,7 +177,7 @@ class Plan(Projection):
             be pickled.
         """
         values = {"format": _FORMAT} | self.cut.to_dict()
-        return json.dumps(values | {"setting": asdict(self.setting), "problem": self.problem.to_dict()})
+        return json.dumps(values | {"setting": self.setting.to_dict(), "problem": self.problem.to_dict()})
 
     @classmethod
     def from_json(cls, text: str) -> Self:

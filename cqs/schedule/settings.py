@@ -1,6 +1,6 @@
 """How finely a plan cuts its work beyond the layout, and the resources and options that it runs with."""
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from math import prod
 from typing import Any, Literal, Self
 
@@ -183,6 +183,10 @@ class Setting:
         ):  # JSON has lists instead of tuples
             object.__setattr__(self, name, tuple(getattr(self, name)))
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as JSON values. Those of a swept file are left out if there is none."""
+        return {name: x for name, x in asdict(self).items() if x or name not in ("swept_bytes", "swept_chunk")}
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Self:

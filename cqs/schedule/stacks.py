@@ -38,6 +38,7 @@ __all__ = [
 Stack = tuple[int | slice, ...]  # index into the `(*B, H)` of a call; each slice has a start and a stop
 
 _SMALL_MATRIX = 1200  # scores; see sgemm_small_kernel_permit_skylakex.c of OpenBLAS
+_SHORT_CACHE = 1 << 14  # keys, which a GPU should read sooner than Python launches a block; a guess
 _DENSE = 0.3  # share of visible pairs
 
 
@@ -120,11 +121,12 @@ def is_short(n_queries: int, n_keys: int, block_bytes: int) -> bool:
 def most_under_masks(most: int, mask: Mask, shape: tuple[int, int, int], block_bytes: int, is_on_gpu: bool) -> int:
     """Limit the heads of a stack to those with the same mask, unless they are short. `shape` is `(H, T, S)`.
 
-    A GPU hashes random masks of any heads at once, and computes the padding of caches faster than it gets more blocks.
+    A GPU hashes random masks of any heads at once, and also stacks the padded caches of few queries.
     """
     (n_heads, T, S), block_bytes = shape, min(block_bytes, BLOCK_BYTES)
     lead = (split_off_random(mask)[1] if is_on_gpu else mask).lead
-    if prod(lead) <= 1 or is_short(T, S, block_bytes) or (is_on_gpu and 0 < T * S <= block_bytes // 8):
+    are_short_caches = is_on_gpu and lead[-1:] == (1,) and S <= _SHORT_CACHE and 0 < T * S <= block_bytes // 8
+    if prod(lead) <= 1 or is_short(T, S, block_bytes) or are_short_caches:
         return most
     return min(most, n_heads if lead[-1] == 1 else 1)
 

@@ -34,11 +34,12 @@ __all__ = ["budget_beside", "fastest_within", "plan_without_budget"]
 _LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
 _LEAST_CHUNKS = 4  # of a file in a group, since those at its ends are read twice
 _LEAST_TURNS = 4  # tasks for each that runs at a time; fewer would save no memory
-_MOST_SLOWDOWN = 1.15  # to save memory
+_MOST_SLOWDOWN = 1.15  # by uneven work
 _ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
 _TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
-_MORE_ON_GPU = 3 << 30  # projected bytes, beyond the plan for a CPU, that larger blocks may take without a budget
+_MORE_ON_GPU = 3 << 30  # projected bytes, beyond the leanest plan, that larger blocks may take without a budget
+_AS_FAST, _AS_LEAN = 1.15, 1.05  # ratios up to which plans for a GPU count as equal
 
 C = TypeVar("C", bound=PassCandidate)
 
@@ -119,28 +120,34 @@ def plan_without_budget(
     plan, local = cached_plan(scheduler, problem), None
     if plan.setting.executor_workers:
         return plan
-    if scheduler.is_free and (len(plan) > 1 or not alone.is_lean_alone):
+    q = like_of(inputs["q"])  # on a GPU, tasks with few queries have room for more heads
+    if scheduler.is_free and (len(plan) > 1 or not alone.is_lean_alone or is_on_gpu(q)):
         plan, local = _local_plan(problem, scheduler, inputs) or (plan, None)
     chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
     if scheduler.is_free and local is None and chosen.copied_bytes > SMALL_BYTES:
         plan = _with_fewer_heads(plan, chosen, inputs)
     if is_staged:
         check_memory(problem, None, replace(chosen, grain=plan.grain).projected_bytes)
-    if is_on_gpu(q := like_of(inputs["q"])):
+    if is_on_gpu(q):
         usual = replace(chosen, grain=plan.grain, is_on_gpu=True)
-        return _for_gpu(usual, scheduler.is_free, int(free_bytes_beside(q) * SHARE_OF_FREE)).plan()
+        room = min(int(free_bytes_beside(q) * SHARE_OF_FREE), usual.projected_bytes() + _MORE_ON_GPU)  # seldom varies
+        best: PassCandidate = cached(_for_gpu, scheduler, problem, usual, room)
+        return best.plan()
     return plan
 
 
-def _for_gpu(usual: C, may_cut_heads: bool, free_bytes: int) -> C:
-    """Return the same tiles with the heads and blocks that suit a GPU: the leanest among the fast ones that fit."""
-    p, flops = usual.problem, usual.problem.most_flops
-    room = max(min(free_bytes, (least := usual.projected_bytes()) + _MORE_ON_GPU), least)
-    of_tasks = _of_heads(usual) if may_cut_heads else [usual.grain]
-    candidates = (replace(usual, grain=grain) for grain in gpu_grains(p, of_tasks))
-    timed = sorted(((c.least_seconds(flops), c) for c in candidates), key=itemgetter(0))
-    lowest = next((seconds for seconds, c in timed if c.projected_bytes() <= room), inf)
-    return min((c for seconds, c in timed if seconds <= _MOST_SLOWDOWN * lowest), key=lambda c: c.projected_bytes())
+def _for_gpu(scheduler: Scheduler, problem: AttentionProblem, usual: C, room: int) -> C:
+    """Return the same tiles with the heads and blocks that suit a GPU: the leanest among the fast ones that fit.
+
+    If none fits, one of the leanest is tried, since projections are upper bounds.
+    """
+    grains = gpu_grains(problem, usual.setting, _of_heads(usual) if scheduler.is_free else [usual.grain])
+    candidates, flops = [replace(usual, grain=grain) for grain in grains], problem.most_flops
+    costs = [(c.least_seconds(flops), c.projected_bytes(), c) for c in candidates]
+    least = min(map(itemgetter(1), costs))
+    most_bytes = max(min(room, least + _MORE_ON_GPU), _AS_LEAN * least)
+    lowest = min(seconds for seconds, n_bytes, _ in costs if n_bytes <= most_bytes)
+    return min((x for x in costs if x[0] <= _AS_FAST * lowest), key=itemgetter(1))[2]
 
 
 def _of_heads(like: PassCandidate) -> list[Grain]:
@@ -244,7 +251,7 @@ def _ways(like: PassCandidate, scheduler: Scheduler) -> Iterator[tuple[str, Sett
     """Yield everything that candidates differ in, except the number of workers."""
     problem, setting = like.problem, scheduler.setting
     if like.is_on_gpu:
-        grains = list(gpu_grains(problem, _of_heads(like)))
+        grains = list(gpu_grains(problem, setting, _of_heads(like)))
     else:
         grains = [replace(heads, block_bytes=size) for heads in _of_heads(like) for size in BLOCK_COSTS]
     one_by_one = replace(setting, in_flight=1) if setting.threads > 1 else setting  # one task at a time

@@ -8,7 +8,7 @@ from dataclasses import replace
 from math import prod
 
 from cqs.problem import AttentionProblem
-from cqs.schedule import Grain
+from cqs.schedule import Grain, Setting
 from cqs.schedule.block_sizes import blockwise_block
 from cqs.schedule.settings import ARRAY_BLOCK_BYTES, BLOCK_BYTES, largest_block, n_head_blocks
 from cqs.schedule.stacks import most_under_masks, numbers_of_a_head, suits_tall_blocks
@@ -20,7 +20,7 @@ _MASKED_ROWS = 512  # of a stack, whose edges take about as many operations to h
 _TALL = ARRAY_BLOCK_BYTES // 4, ARRAY_BLOCK_BYTES
 
 
-def gpu_grains(p: AttentionProblem, choices: Iterable[Grain]) -> Iterator[Grain]:
+def gpu_grains(p: AttentionProblem, setting: Setting, choices: Iterable[Grain]) -> Iterator[Grain]:
     """Yield each choice of the heads of tasks with blocks of several sizes, the largest first."""
     T, S, tall = p.n_queries, p.n_keys, _TALL if suits_tall_blocks(p) else ()
 
@@ -29,12 +29,15 @@ def gpu_grains(p: AttentionProblem, choices: Iterable[Grain]) -> Iterator[Grain]
 
     def filling(of_tasks: Grain, numbers: int) -> Grain:
         low = min(4 * numbers, BLOCK_BYTES)
-        most = most_under_masks(_n_heads(p, of_tasks), p.mask, (p.n_heads, T, S), low, is_on_gpu=True)
-        stack = max(min(numbers // of_a_head(low), most), 1)
+        n_heads = most_under_masks(_n_heads(p, of_tasks), p.mask, (p.n_heads, T, S), low, is_on_gpu=True)
+        stack = max(min(numbers // of_a_head(low), n_heads), 1)
         fitting = [size for size in tall if low == BLOCK_BYTES and stack * of_a_head(size) <= numbers]
         return replace(of_tasks, stack=stack, block_bytes=max([low, *fitting], key=of_a_head))
 
-    yield from dict.fromkeys(filling(of_tasks, numbers) for of_tasks in choices for numbers in _NUMBERS)
+    most = _NUMBERS[0]
+    if setting.differentiates_scores:  # PyTorch keeps all that the function computes, which may be hundreds of blocks
+        most = max([BLOCK_BYTES // 4, *(map(of_a_head, tall) if setting.memory is None else ())])
+    yield from dict.fromkeys(filling(of_tasks, min(numbers, most)) for of_tasks in choices for numbers in _NUMBERS)
 
 
 def n_blocks(p: AttentionProblem, grain: Grain, flops: float, n_calls: int) -> float:
