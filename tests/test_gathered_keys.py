@@ -73,6 +73,7 @@ def test_both_passes_are_exact(form, lead, T, S, of_keys, share, scores, dtype, 
 
 @pytest.mark.parametrize(("T", "rows", "share"), [(1, 1, 0.3), (70, 1, 0.3), (70, 70, 0.3), (20, 20, 0.01)])
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.lengthy
 def test_all_passes_under_each_form(form: str, T: int, rows: int, share: float) -> None:
     (q, k, v), mask = inputs(T, 1100), FORMS[form](Dense(chosen(share, 2, 1, rows, 1100)), 1100 - T)
     check(q, k, v, mask=mask, bias=ALiBi([0.01, 0, 0.002, 0.001]))

@@ -125,6 +125,7 @@ def test_gpus_with_a_head_each_do_not_get_many_shapes_for_a_small_gain() -> None
 
 
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.lengthy
 def test_rows_are_cut_by_the_blocks_of_a_sparse_mask(machine: Machine, workers: int) -> None:
     rng = np.random.default_rng(0)
     x, layout = rng.standard_normal((4, 4096, 8), np.float32), np.eye(32, dtype=bool) | (rng.random((32, 32)) < 0.15)
@@ -195,6 +196,7 @@ def test_gradients_take_small_blocks_on_a_full_gpu(cupy: ModuleType, machine: Ma
 
 
 @pytest.mark.parametrize(("mib", "is_limited"), [(1024, False), (14, True)])
+@pytest.mark.lengthy
 def test_a_call_whose_sums_do_not_fit_is_planned_for_the_free_memory(
     cupy: ModuleType,  # noqa: F811
     machine: Machine,

@@ -88,6 +88,7 @@ def test_an_engine_can_pickle_and_print_the_plan() -> None:
 
 @pytest.mark.parametrize("kernel", ["numba", "blockwise"])
 @pytest.mark.parametrize("name", LOCAL)
+@pytest.mark.lengthy
 def test_gradients_of_groups_of_queries_are_exact_and_within_the_budget(name: str, kernel: str) -> None:
     (dout, *qkv), mask = random_arrays(16), LOCAL[name]
     into = [np.full_like(x, np.nan) for x in qkv]

@@ -132,6 +132,7 @@ def test_gradients_call_a_function_of_the_head_once_for_all_entries() -> None:
 
 @pytest.mark.parametrize("uses", USES)
 @pytest.mark.parametrize("has_bias", [False, True])
+@pytest.mark.lengthy
 def test_gradients_have_the_same_bits_on_any_number_of_threads(uses: str, has_bias: bool) -> None:
     results = [gradients(uses, has_bias, 300, workers=1, engine=LocalEngine(n))[0] for n in (1, 2, 5)]
     assert len({b"".join(x.numpy().tobytes() for x in result) for result in results}) == 1

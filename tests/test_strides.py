@@ -45,6 +45,7 @@ def test_layouts_of_queries_keys_and_values(layout: str, dtype: type) -> None:
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("of_bias", DTYPES)
 @pytest.mark.parametrize(("dtype", "workers"), [(np.float32, 1), (np.float32, 13), (np.float64, 1)])
+@pytest.mark.lengthy
 def test_layouts_and_dtypes_of_a_bias(layout: str, of_bias: type, dtype: type, workers: int) -> None:
     for T, S, width in SIZES:
         arrays, bias = inputs(T, S, width, dtype), np.random.default_rng(1).standard_normal((4, T, S)).astype(of_bias)
@@ -57,6 +58,7 @@ def test_layouts_and_dtypes_of_a_bias(layout: str, of_bias: type, dtype: type, w
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("share", [0.0003, 0.5, 0.999])
 @pytest.mark.parametrize(("n_masks", "workers"), [(1, 1), (4, 1), (1, 7)])
+@pytest.mark.lengthy
 def test_layouts_of_a_boolean_mask(layout: str, share: float, n_masks: int, workers: int) -> None:
     for T, S, width in *SIZES, (330, 330, 8):
         arrays, seen = inputs(T, S, width, np.float32), np.random.default_rng(1).random((n_masks, T, S)) < share
@@ -68,6 +70,7 @@ def test_layouts_of_a_boolean_mask(layout: str, share: float, n_masks: int, work
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(("T", "workers"), [(1, 1), (1100, 1), (1100, 3)])
+@pytest.mark.lengthy
 def test_other_processes_compute_a_mask_alike(layout: str, T: int, workers: int, processes: Executor) -> None:
     arrays, random = inputs(T, 1100, 8, np.float32), np.random.default_rng(1).random((4, T, 1100))
     for seen in random < 0.005, random[:1] < 0.6, ~np.tri(T, 1100, 77, bool)[None]:

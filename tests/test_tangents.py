@@ -83,6 +83,7 @@ def measured(run: Any, memory: Any) -> Any:
 
 @settings(max_examples=settings().max_examples // 2)
 @given(x=points())
+@pytest.mark.lengthy
 def test_no_more_is_held_than_projected(x: Point) -> None:
     has_numbers = hasattr(numbers_of(x.bias), "shape")
     dot = Direction(x.q, None, x.v, x.sink_logits, numbers_of(x.bias) if has_numbers else None)
