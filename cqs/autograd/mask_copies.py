@@ -42,7 +42,7 @@ def _shared_copy(mask: Dense) -> Dense:
 
 
 def downloaded(mask: Array) -> Array:
-    """Copy a boolean tensor to main memory, unless an earlier call holds an equal copy there."""
+    """Copy a boolean tensor to main memory. If an earlier call holds an equal copy there, return that one."""
     import torch
 
     if torch.compiler.is_compiling() or is_traced_by_torch() or is_transformed_by_torch():
