@@ -13,7 +13,7 @@ from cqs.backend import HostDevice
 from cqs.engines import LocalEngine
 from cqs.masks import Coverage, Dense, SlidingWindow
 from cqs.sources import ArrayInput
-from cqs.sources.opening import NOWHERE_BY_TOKENS
+from cqs.sources.tokens_first import TokensFirst
 from cqs.testing import assert_exact, assert_exact_gradients
 
 X = np.random.default_rng(0).standard_normal((8, 8192, 32), np.float32)
@@ -105,7 +105,7 @@ def test_tensors_take_memory_maps_as_they_take_files(tmp_path: Path) -> None:
 
 def test_an_output_with_tokens_first_is_written_in_groups_of_queries() -> None:
     x = np.broadcast_to(np.ones(128, np.float32), (32, 1 << 15, 128))
-    plan = cqs.plan(x, x, x, mask=WINDOW, out=NOWHERE_BY_TOKENS, engine=LocalEngine(2))
+    plan = cqs.plan(x, x, x, mask=WINDOW, out=TokensFirst(), engine=LocalEngine(2))
     assert len(plan) == plan.workers
     assert plan.projected_bytes < x.nbytes / 4
 

@@ -18,7 +18,7 @@ from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.schedule import Plan, Rates, Setting
 from cqs.sources import NOWHERE, ShapeInput
-from cqs.sources.opening import NOWHERE_BY_TOKENS
+from cqs.sources.tokens_first import TokensFirst
 from cqs.units import format_bytes, format_count, parse_bytes
 
 __all__ = ["add_parser", "command"]
@@ -110,7 +110,7 @@ def _inputs(args: Arguments) -> Sequence[Any]:
 
 def _options(args: Arguments) -> dict[str, Any]:
     options = {name: getattr(args, name) for name in ("workers", "memory", "backend", "devices", "kernel", "job")}
-    file = NOWHERE_BY_TOKENS if args.tokens_first else NOWHERE
+    file = TokensFirst() if args.tokens_first else NOWHERE
     return options | {"engine": engine_of(args), "return_lse": args.lse, "out": file if _is_run(args) else None}
 
 

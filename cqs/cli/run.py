@@ -22,7 +22,7 @@ from cqs.cli.options import Arguments, Parsers, add_command, add_common, engine_
 from cqs.cli.streams import print_remark
 from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
-from cqs.cli.tokens_first import heads_first, output_by_tokens
+from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
 from cqs.jobs.directory import MANIFEST
@@ -33,6 +33,7 @@ from cqs.sources import NOWHERE, NpyOutput
 from cqs.sources.files import size_of, unfinished_of
 from cqs.sources.opening import file_dtype
 from cqs.sources.overlap import is_in
+from cqs.sources.tokens_first import TokensFirst
 from cqs.trace import Counters, Recorder, TraceFile
 from cqs.units import format_bytes, format_count, format_seconds, plural
 
@@ -96,6 +97,8 @@ def command(args: Arguments) -> int:
         mapped.forget(args.files[0])
     inputs = heads_first("qkv", inputs) if args.tokens_first else inputs
     options = _options(args, inputs)
+    if args.tokens_first and "out" in targets:
+        options["out"] = TokensFirst(targets["out"])
     plan = cqs.plan(*inputs, **options)
     if not args.quiet:
         _warn(args, plan, inputs, unread)
@@ -103,9 +106,6 @@ def command(args: Arguments) -> int:
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
         trace = files.enter_context(_trace_file(targets["trace"])) if "trace" in targets else None
-        if args.tokens_first and "out" in targets:
-            options["out"] = files.enter_context(output_by_tokens(targets["out"], plan.problem))
-            plan = cqs.plan(*inputs, **options)  # which now knows that heads are written together
 
         def tell(event: Event) -> None:
             if isinstance(event, TaskDone):  # before its result is saved or merged

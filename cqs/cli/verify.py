@@ -27,8 +27,8 @@ from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE
-from cqs.sources.opening import NOWHERE_BY_TOKENS
 from cqs.sources.overlap import is_same_file
+from cqs.sources.tokens_first import TokensFirst
 from cqs.units import format_seconds, shortened
 from cqs.verify import Verification, verify_gradients, verify_rows
 
@@ -176,7 +176,7 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     plan_of = partial(cqs.plan, q, k, v, **choice, **of_run, engine=engine_of(args))
     # the output itself cannot be `out`, which would have to be writable
     if not os.path.isdir(output):
-        return plan_of(out=NOWHERE_BY_TOKENS if args.tokens_first else NOWHERE), choice  # planned like a .npy file
+        return plan_of(out=TokensFirst() if args.tokens_first else NOWHERE), choice  # planned like a .npy file
     with TemporaryDirectory() as folder:
         return plan_of(out=os.path.join(folder, "out.zarr")), choice
 

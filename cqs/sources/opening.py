@@ -23,7 +23,8 @@ from cqs.sources.npy_output import NpyOutput
 from cqs.sources.output import Output, check_output
 from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
-from cqs.sources.source import Input, InputSource, chunk_of
+from cqs.sources.source import Input, InputSource, chunk_of, heads_of_a_token
+from cqs.sources.tokens_first import SwappedOutput, TokensFirst
 from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, may_replace, output_chunks
 from cqs.sources.zarr_stores import is_zarr, is_zarr_path
 from cqs.sources.zarrs import ZarrInput
@@ -31,7 +32,6 @@ from cqs.types import Array
 
 __all__ = [
     "NOWHERE",
-    "NOWHERE_BY_TOKENS",
     "Target",
     "file_dtype",
     "in_memory",
@@ -43,7 +43,6 @@ __all__ = [
 ]
 
 NOWHERE = object()  # `out` of a run that only saves results of tasks; another run writes the output to a file
-NOWHERE_BY_TOKENS = object()  # the same for a file that has the heads of each token side by side
 
 PathLike = str | os.PathLike[str]
 _OTHER_FORMATS = {  # and how to open them
@@ -175,9 +174,10 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         If `out` does not fit the problem, is also an input, belongs to another library, or cannot be created.
     """
     like = like_of(source.q)
-    if out is NOWHERE or out is NOWHERE_BY_TOKENS:
-        chunk = () if out is NOWHERE else (*(1 for _ in problem.batch), max(problem.n_heads, 1), 1)
-        return Target("written", file_dtype(problem), _refuse_to_open, chunk=chunk)
+    if out is NOWHERE:
+        return Target("written", file_dtype(problem), _refuse_to_open)
+    if isinstance(out, TokensFirst):
+        return _by_tokens(out.path, problem)
     if out is None:
         return Target("new", problem.dtype, lambda: ArrayOutput(allocate_out(problem, like), is_new=True))
     if isinstance(out, (str, os.PathLike)):
@@ -231,6 +231,12 @@ def _file(path: PathLike, problem: AttentionProblem, source: InputSource) -> Tar
         return Target("written", dtype.name, create)
     chunk = output_chunks(shape, dtype.itemsize)[:-1]
     return Target("written", dtype.name, create, file_write_bytes(shape, dtype.itemsize), chunk=chunk)
+
+
+def _by_tokens(path: Path | None, problem: AttentionProblem) -> Target:
+    dtype = file_dtype(problem)
+    create = _refuse_to_open if path is None else partial(SwappedOutput, path, problem.out_shape, dtype)
+    return Target("written", dtype, create, chunk=heads_of_a_token(problem.out_shape))
 
 
 def _by_name(source: InputSource) -> dict[str, Input]:

@@ -17,7 +17,17 @@ from cqs.sources.npy import NpyInput
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import Array, DType, HeadIndex
 
-__all__ = ["ArraySource", "Input", "InputSource", "ShapeInput", "Source", "chunk_of", "planned_chunk", "read_group"]
+__all__ = [
+    "ArraySource",
+    "Input",
+    "InputSource",
+    "ShapeInput",
+    "Source",
+    "chunk_of",
+    "heads_of_a_token",
+    "planned_chunk",
+    "read_group",
+]
 
 
 @runtime_checkable
@@ -182,10 +192,15 @@ def chunk_of(x: Any, n_heads: int | None = None) -> tuple[int, ...]:
     return *batch, heads * max((n_heads or 0) // x.shape[-3], 1), tokens
 
 
+def heads_of_a_token(shape: tuple[int, ...], n_heads: int | None = None) -> tuple[int, ...]:
+    """Return the chunk by which plans keep the heads of an array together; see `chunk_of`."""
+    return *(1 for _ in shape[:-3]), max(n_heads or shape[-3], 1), 1
+
+
 def planned_chunk(x: Input, n_heads: int | None = None) -> tuple[int, ...]:
     """Return `chunk_of`; or all heads of a token, if to read some would sweep over a file that does not stay cached."""
     if type(x) is ArrayInput and x.is_swept:
-        return *(1 for _ in x.shape[:-3]), n_heads or x.shape[-3], 1
+        return heads_of_a_token(x.shape, n_heads)
     return chunk_of(x, n_heads)
 
 
