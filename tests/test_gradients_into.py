@@ -2,6 +2,7 @@
 
 import re
 import tracemalloc
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from allocations import traced
 import cqs
 from cqs.errors import CQSError
 from cqs.masks import SlidingWindow
+from cqs.scores import Relative
 from cqs.testing import assert_exact_gradients
 
 
@@ -82,3 +84,52 @@ def test_gradients_may_be_interleaved_in_one_file(tmp_path: Path) -> None:
     given, packed = arguments(2, 50, 8), np.lib.format.open_memmap(tmp_path / "d.npy", "w+", "f4", (2, 50, 3, 8))
     cqs.attention_backward(*given, into=[packed[:, :, i] for i in range(3)])
     assert np.array_equal(np.moveaxis(packed, 2, 0), cqs.attention_backward(*given))
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("shape", [(2, 3, 50, 50), (50, 50), (2, 1, 1, 50), (3, 99)])
+def test_a_fourth_array_gets_the_gradient_of_the_bias(shape: tuple[int, ...], workers: int) -> None:
+    numbers = np.random.default_rng(1).standard_normal(shape, np.float32)
+    options = {"bias": Relative(numbers) if shape[-1] == 99 else numbers, "is_causal": True}
+    given = arguments(2, 3, 50, 8, **options)
+    into = [np.full(x.shape, np.nan, np.float32, order="F") for x in (*given[1:4], numbers)]
+    found = cqs.attention_backward(*given, **options, workers=workers, return_dbias=True, into=into)
+    assert found.dbias is into[3]
+    assert_exact_gradients(into, *given[:4], **options)
+
+
+def test_a_wrong_fourth_array_is_refused() -> None:
+    bias, three = np.ones((50, 50), np.float32), np.ones((3, 2, 50, 8), np.float32)
+    backward = partial(cqs.attention_backward, *arguments(2, 50, 8), bias=bias)
+    for fourth, message in ((bias, "not share memory with `bias`"), (bias[:1] + 0, "the shape of the bias")):
+        with pytest.raises(CQSError, match=message):
+            backward(into=[*three, fourth], return_dbias=True)
+    with pytest.raises(CQSError, match="with `return_dbias=True`, a fourth"):
+        backward(into=[*three, bias + 0])
+    with pytest.raises(CQSError, match="give `into` a fourth array"):
+        backward(into=list(three), return_dbias=True, memory=1000)
+    assert (three == 1).all()
+
+
+@pytest.mark.parametrize(("n_given", "mib"), [(3, 16), (4, 8)])
+def test_the_gradient_of_a_large_bias_needs_no_sums_in_memory(n_given: int, mib: int) -> None:
+    bias = np.random.default_rng(1).standard_normal((4, 1024, 1024), np.float32).astype(np.float16)  # 8 MiB
+    given = arguments(4, 1024, 8, bias=bias)
+    into = [np.empty(x.shape, np.float32) for x in (*given[1:4], bias)][:n_given]
+    backward = partial(cqs.attention_backward, *given, bias=bias, return_dbias=True)
+    expected = backward().dbias
+    with traced():
+        found = backward(memory=mib << 20, into=into).dbias
+        assert tracemalloc.get_traced_memory()[1] <= mib << 20
+    np.testing.assert_array_max_ulp(found.astype(np.float16), expected)
+
+
+@pytest.mark.parametrize("strategy", ["cqs", "tiles", "ring", "tree"])
+@pytest.mark.parametrize("mask", [None, SlidingWindow(20)])
+def test_parts_that_are_rounded_at_once_equal_rounded_sums(strategy: str, mask: Any) -> None:
+    bias = np.random.default_rng(1).standard_normal((2, 70, 70)).astype(np.float16)
+    given = arguments(2, 70, 8, bias=bias, mask=mask)
+    for workers in (1, 2, 6, 13):
+        backward = partial(cqs.attention_backward, *given, mask=mask, strategy=strategy, workers=workers)
+        found, sums = (backward(bias=x, return_dbias=True).dbias for x in (bias, bias.astype(np.float32)))
+        np.testing.assert_array_equal(found, sums.astype(np.float16), strict=True)

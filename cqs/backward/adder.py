@@ -1,5 +1,6 @@
 """The `Tiler` of the backward pass: it sums the contributions of tasks to the gradients, each task exactly once."""
 
+from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -33,25 +34,24 @@ class GradientAdder:
         Array that determines the library and device of the gradients.
     bias : array or Relative, optional
         The bias, if its gradient is requested.
-    into : Gradients, optional
+    into : Gradients or GradientsWithBias, optional
         Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
     captured : CapturedSums, optional
         Sums for the tensors that a `score_mod` captures.
     """
 
     def __init__(
-        self, plan: Plan, like: Array, bias: Array | Relative | None = None, into: Gradients | None = None,
-        captured: CapturedSums | None = None,
+        self, plan: Plan, like: Array, bias: Array | Relative | None = None,
+        into: Gradients | GradientsWithBias | None = None, captured: CapturedSums | None = None,
     ) -> None:  # fmt: skip
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
         self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
-        self._gradients = into  # or None until they are needed
+        self._gradients = None if into is None else Gradients(*into[:3])  # or None until they are needed
         self._sums: Gradients | None = None  # of the block of heads that is being added
-        self._bias, self._shape = numbers_of(bias), None if bias is None else BiasShape.of(bias, p)
-        self._dbias: Array = None  # until the first result is added
+        self._of_bias = None if bias is None else _BiasAdder(plan, bias, self._zeros, getattr(into, "dbias", None))
         self._captured = captured
         self._results = InOrder[GradientResult](plan)
 
@@ -77,14 +77,7 @@ class GradientAdder:
         self._results.check_complete()
         with plain_arithmetic():  # a gradient may overflow 16 bits
             gradients = self._of_heads(None)
-            if self._bias is None:
-                return gradients
-            dbias = self._dbias
-            if isinstance(dbias, np.ndarray) and self._bias.dtype == np.float16:  # NumPy is slow for tiny numbers
-                dbias = self._zeros(dbias.shape, dtype=self._bias.dtype)
-                self._copy(dbias, self._dbias)
-            dbias = self._xp.reshape(dbias, tuple(self._bias.shape))
-            return GradientsWithBias(*gradients, self._xp.astype(dbias, self._bias.dtype, copy=False))
+            return gradients if self._of_bias is None else GradientsWithBias(*gradients, self._of_bias.result())
 
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
         """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""
@@ -107,8 +100,8 @@ class GradientAdder:
             self._write(heads, whole)
         if self._captured is not None and result.captured is not None:
             self._captured.add(result.captured)
-        if self._shape is not None:
-            self._sum_bias(self._shape, result)
+        if self._of_bias is not None:
+            self._of_bias.add(result)
 
     def _whole_heads(self, result: GradientResult) -> Gradients | None:
         """Return the arrays of a result if they are the complete gradients of its heads."""
@@ -141,28 +134,61 @@ class GradientAdder:
     def _write(self, heads: HeadBlock | None, sums: Gradients) -> None:
         """Copy complete sums to the gradients, which rounds them if those have 16 bits."""
         for gradient, x in zip(self._of_heads(heads), sums, strict=True):
-            self._copy(gradient, x)
+            _copy(self._plan, gradient, x)
 
-    def _copy(self, gradient: Array, sums: Array) -> None:
-        is_rounded = isinstance(sums, np.ndarray) and gradient.dtype != sums.dtype
-        if not (is_rounded and KERNELS[self._plan.setting.kernel].round_into(gradient, sums)):
-            gradient[...] = sums
 
-    def _sum_bias(self, shape: BiasShape, result: GradientResult) -> None:
-        is_whole = len(self._plan) == 1 and len(result.bias) == 1 and tuple(result.bias[0].shape) == shape.whole
-        if is_whole and is_writeable(result.bias[0]):  # some engines return read-only arrays
-            assert shape.is_relative or all(
-                in_part == in_whole for in_part, in_whole in shape.places(result.task.bundles[0])
-            )
-            self._dbias = result.bias[0]
+class _BiasAdder:
+    """Collects the gradient of a bias, in the array `given` or in a new one."""
+
+    def __init__(self, plan: Plan, bias: Array | Relative, zeros: Callable[..., Array], given: Array | None) -> None:
+        self._plan, self._bias, self._zeros, self._given = plan, numbers_of(bias), zeros, given
+        self._shape = BiasShape.of(bias, plan.problem, given is not None)
+        self._whole: Array = None  # with all axes; None until the first result is added
+
+    def add(self, result: GradientResult) -> None:
+        shape, parts = self._shape, result.bias
+        is_whole = len(self._plan) == 1 and len(parts) == 1 and tuple(parts[0].shape) == shape.whole
+        if is_whole and shape.has_new_sums and is_writeable(parts[0]):  # some engines return read-only arrays
+            assert shape.is_relative or all(a == b for a, b in shape.places(result.task.bundles[0]))
+            self._whole = parts[0]
             return
-        if self._dbias is None:
-            self._dbias = self._zeros(shape.whole)
-        total = self._dbias[(*shape.heads(result.task.heads), ...)]
+        total = self._begun()[(*shape.heads(result.task.heads), ...)]
         if shape.is_relative:
-            for part in result.bias:  # none if the task is empty
+            for part in parts:  # none if the task is empty
                 total[...] += part
             return
-        for bundle, part in zip(result.task.bundles, result.bias, strict=True):
+        for bundle, part in zip(result.task.bundles, parts, strict=True):
             for in_part, in_whole in shape.places(bundle):
-                total[(..., *in_whole)] += part[(..., *in_part)]
+                if shape.is_rounded:
+                    _copy(self._plan, total[(..., *in_whole)], part[(..., *in_part)])
+                else:
+                    total[(..., *in_whole)] += part[(..., *in_part)]
+
+    def result(self) -> Array:
+        dbias = sums = self._begun()
+        if self._given is not None:
+            return self._given
+        xp, dtype = namespace_of(sums=sums), self._bias.dtype
+        if isinstance(sums, np.ndarray) and sums.dtype != dtype == np.float16:  # NumPy is slow for tiny numbers
+            dbias = self._zeros(sums.shape, dtype=dtype)
+            _copy(self._plan, dbias, sums)
+        return xp.astype(xp.reshape(dbias, tuple(self._bias.shape)), dtype, copy=False)
+
+    def _begun(self) -> Array:
+        """Return the array that results go to. It begins as zeros, since no task has the tiles that are hidden."""
+        if self._whole is not None:
+            return self._whole
+        if self._given is not None:
+            self._whole = self._given.reshape(self._shape.whole)  # a view, with more axes of length 1
+            self._whole[...] = 0
+        elif self._shape.is_rounded:
+            self._whole = self._zeros(self._shape.whole, dtype=self._bias.dtype)
+        else:
+            self._whole = self._zeros(self._shape.whole)
+        return self._whole
+
+
+def _copy(plan: Plan, gradient: Array, sums: Array) -> None:
+    is_rounded = isinstance(sums, np.ndarray) and gradient.dtype != sums.dtype
+    if not (is_rounded and KERNELS[plan.setting.kernel].round_into(gradient, sums)):
+        gradient[...] = sums

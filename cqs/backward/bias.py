@@ -16,6 +16,7 @@ from cqs.types import Array
 __all__ = ["BiasShape"]
 
 Index = tuple[int | slice, ...]
+_HALF_BYTES = 2  # of float16 and bfloat16
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,10 @@ class BiasShape:
         Whether this is a `Relative` bias. Each task then has one contribution, to the whole table.
     is_of_several : bool
         Whether batch entries share numbers of the bias.
+    is_rounded : bool
+        Whether each task's part is rounded to 16 bits at once. That needs no sums, if no pairs share a number.
+    is_given : bool
+        Whether the gradient is written to an array of the caller.
     """
 
     lead: tuple[int, ...]
@@ -44,21 +49,36 @@ class BiasShape:
     itemsize: int
     is_relative: bool = False
     is_of_several: bool = False
+    is_rounded: bool = False
+    is_given: bool = False
 
     @classmethod
-    def of(cls, bias: Array | Relative, problem: AttentionProblem) -> Self:
+    def of(cls, bias: Array | Relative, problem: AttentionProblem, is_given: bool = False) -> Self:
         """Return the shape of a bias that `Scores.of` accepts."""
         numbers, is_relative = numbers_of(bias), isinstance(bias, Relative)
         *lead, columns = map(int, numbers.shape)
         rows = 1 if is_relative else lead.pop()
         lead = [1] * (len(problem.batch) + 1 - len(lead)) + lead
         is_of_several = prod(lead[:-1]) < prod(problem.batch)
-        return cls(tuple(lead), rows, columns, DTYPES[dtype_name(numbers)].itemsize, is_relative, is_of_several)
+        itemsize = DTYPES[dtype_name(numbers)].itemsize
+        is_shared = is_relative or (*lead, rows, columns) != (*problem.lse_shape, problem.n_keys)
+        is_rounded = itemsize == _HALF_BYTES and not (is_shared or is_given)
+        return cls(tuple(lead), rows, columns, itemsize, is_relative, is_of_several, is_rounded, is_given)
 
     @property
     def whole(self) -> tuple[int, ...]:
         """All axes."""
         return (*self.lead, self.rows, self.columns)
+
+    @property
+    def has_new_sums(self) -> bool:
+        """Whether sums of the whole gradient are allocated. The result of a single task may take their place."""
+        return not (self.is_given or self.is_rounded)
+
+    def new_bytes(self, sum_itemsize: int) -> int:
+        """Return the bytes that are allocated for the sums, and for the gradient if that has another dtype."""
+        is_converted = not self.is_given and self.itemsize != sum_itemsize
+        return prod(self.whole) * (sum_itemsize * self.has_new_sums + self.itemsize * is_converted)
 
     def heads(self, block: HeadBlock | None) -> Index:
         """Return the index of a task's heads in the leading axes."""

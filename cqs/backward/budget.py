@@ -60,7 +60,7 @@ class BackwardCandidate(GradientCandidate):
         is_here = self._is_compiled and not self.setting.executor_workers  # see `GradientAdder._sum`
         is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None
         result = 0 if is_adopted else (keys + sizes.query_rows * call.n_heads * p.width) * a
-        result += 0 if is_whole else of_bias * a
+        result += 0 if is_whole and self.bias is not None and self.bias.has_new_sums else of_bias * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
         task, whole = read + self._of_rows_and_heads(call, rows), self.gradient_bytes
         task += shared_table_bytes(p.mask, call, self.grain.block_bytes) if self._is_compiled else 0
@@ -121,6 +121,8 @@ class BackwardCandidate(GradientCandidate):
             remedy += f": the gradients themselves take {format_bytes(self.gradient_bytes)}"
         if self.setting.output == "new":
             remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
+        elif self.gradient_bytes:
+            remedy += "; give `into` a fourth array, for the gradient of the bias"
         return remedy
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:

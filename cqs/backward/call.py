@@ -167,10 +167,11 @@ def attention_backward(
     return_dbias : bool
         Whether to return the gradient of the bias as well. The bias must then be an array or a `Relative`. Within a
         task, heads that share a bias are computed by a single thread.
-    into : three NumPy arrays, optional
+    into : three or four NumPy arrays, optional
         Arrays that dq, dk and dv are written to, and that are returned: float32, or float64 for float64 inputs. They do
         not count towards `memory`, so memory maps allow gradients that are larger than the machine's memory. Their
-        contents are undefined if the call fails. Not for inputs on a GPU.
+        contents are undefined if the call fails. Not for inputs on a GPU. With `return_dbias`, a fourth array of that
+        dtype may take the gradient of the bias.
     progress : bool or callable, optional
         As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks).
     on_event : callable, optional
@@ -233,6 +234,7 @@ def attention_backward(
         bias=numbers, out=out,
     )  # fmt: skip
     bias = with_numbers(bias, numbers)
+    trained = bias if is_asked else None
     with hidden_from_checkpoints(), ExitStack() as stack:
         inputs = stack.enter_context(closing(open_inputs(q, k, v)))
         opened = {name: stack.enter_context(opened_input(name, x)) for name, x in (("dout", dout), ("out", out))}
@@ -245,10 +247,10 @@ def attention_backward(
             check_differentiable(scores.score_mod, like, problem)
         name = chosen_kernel(kernel, namespace_of(q=like))
         read = {"q": inputs.q, "k": inputs.k, "v": inputs.v, **opened}
-        sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, numbers))
+        sums = None if into is None else checked_into(into, problem, read | _others(problem, lse, dlse, bias), trained)
         setting = _setting(runner, like, scores, name, sums is not None)
         scheduler = Scheduler(workers, strategy, memory, with_swept(setting, problem, bias))
-        shape = BiasShape.of(bias, problem) if is_asked else None
+        shape = BiasShape.of(bias, problem, isinstance(sums, GradientsWithBias)) if is_asked else None
         plan_for = partial(_plan, problem, scheduler, read, scores, shape)
         source = GradientSource(problem, inputs, **opened, lse=ArrayInput(lse[..., None]))
         worker = GradientWorker(problem, source, _KERNELS[name], scores, bias=shape)
@@ -262,12 +264,17 @@ def attention_backward(
 
         plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
         worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain)
-        gradients = _run(runner, plan, worker, stack.enter_context(reported), bias if is_asked else None, sums)
-        return type(gradients)(*(x if sums is not None and n < 3 else hand_out(x) for n, x in enumerate(gradients)))
+        gradients = _run(runner, plan, worker, stack.enter_context(reported), trained, sums)
+        return type(gradients)(*(x if n < len(sums or ()) else hand_out(x) for n, x in enumerate(gradients)))
 
 
 def _run(
-    engine: Engine, plan: Plan, worker: GradientWorker, report: Report, trained_bias: Any, into: Gradients | None
+    engine: Engine,
+    plan: Plan,
+    worker: GradientWorker,
+    report: Report,
+    trained_bias: Any,
+    into: Gradients | GradientsWithBias | None,
 ) -> Gradients | GradientsWithBias:
     """Run the tasks of a plan, and return the sums of their results."""
     captured = None if worker.scores is None else worker.scores.captured
@@ -316,7 +323,8 @@ def _plan(
 
 def _others(problem: AttentionProblem, lse: Array, dlse: Array | None, bias: Any) -> dict[str, Input]:
     """Return the arrays in memory that are read beside q, k, v, the output and its gradient, by name."""
-    arrays = {"lse": lse, "dlse": dlse, "bias": bias} | {f"mask[{n}]": x for n, x in enumerate(problem.mask.arrays)}
+    arrays = {"lse": lse, "dlse": dlse, "bias": numbers_of(bias)}
+    arrays |= {f"mask[{n}]": x for n, x in enumerate(problem.mask.arrays)}
     return {name: ArrayInput(x) for name, x in arrays.items() if isinstance(x, np.ndarray)}
 
 

@@ -53,7 +53,7 @@ class GradientCandidate(PassCandidate):
         if p.itemsize != a and n_bytes:  # see `GradientAdder`
             n_bytes += n_bytes // prod(largest_block(p, Grain())) * prod(largest_block(p, self.grain)) * a // p.itemsize
         if self.bias is not None:
-            n_bytes += prod(self.bias.whole) * (a if self.bias.itemsize == a else a + self.bias.itemsize)
+            n_bytes += self.bias.new_bytes(a)
         return n_bytes
 
     def _bias_numbers(self, call: CallShape, sizes: TaskSizes) -> tuple[int, int]:
