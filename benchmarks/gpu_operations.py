@@ -25,6 +25,7 @@ LLAMA, GPT, BERT = (1, 32, 8, 8192, 8192, 128), (8, 12, 12, 1024, 1024, 64), (32
 CASES: list[tuple[str, tuple[int, ...], dict[str, Any]]] = [
     ("causal", LLAMA, {"is_causal": True}),
     ("causal, budget of 2 GiB", LLAMA, {"is_causal": True, "memory": "2 GiB"}),
+    ("one head, budget of 2 GiB", (1, 1, 1, 16384, 16384, 64), {"memory": "2 GiB"}),
     ("window of 1024", LLAMA, {"mask": SlidingWindow(1024)}),
     ("causal, ALiBi", LLAMA, {"is_causal": True, "bias": ALiBi.standard(32)}),
     ("causal", GPT, {"is_causal": True}),

@@ -118,8 +118,9 @@ def planned(place: Place, plan_for: Callable[[Place], Plan]) -> tuple[Place, Pla
         If the budget is too small even for one request at a time.
     """
     plan = plan_for(place)
-    if place.memory is None and is_on_gpu(like := like_of(place.source.q)):
-        return _within_free_memory(place, for_forward_pass(plan, like), plan_for)
+    if is_on_gpu(like := like_of(place.source.q)):
+        plan = for_forward_pass(plan, like)
+        return _within_free_memory(place, plan, plan_for) if place.memory is None else (place, plan)
     if not (place.source.is_staged or place.target.stored):
         return place, plan
     setting, room = plan.setting, _MOST_FOR_REQUESTS

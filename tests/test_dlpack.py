@@ -102,6 +102,33 @@ def test_a_model_may_compute_by_cupy(cupy: ModuleType, taken: list[Any]) -> None
     assert_exact(on_host(out), *given, is_causal=True)
 
 
+def test_a_replaced_function_may_compute_by_cupy(cupy: ModuleType, taken: list[Any]) -> None:  # noqa: F811
+    given = arrays("bfloat16")
+    with cqs.autograd.replace_sdpa(backend="cupy"):
+        attend = torch.nn.functional.scaled_dot_product_attention
+        out = attend(*(on_device(cupy, x) for x in given), is_causal=True, enable_gqa=True)
+    assert len(taken) == 1
+    assert_exact(on_host(out), *given, is_causal=True)
+
+
+@pytest.mark.parametrize("memory", [None, "1 GiB"])
+def test_parameters_without_a_graph_are_computed_by_cupy(cupy: ModuleType, taken: list[Any], memory: Any) -> None:  # noqa: F811
+    given = arrays()
+    with torch.no_grad():
+        out = cqs.autograd.attention(
+            *(on_device(cupy, x).requires_grad_() for x in given), backend="cupy", memory=memory
+        )
+    assert taken
+    assert_exact(on_host(out), *given)
+
+
+def test_an_unknown_backend_replaces_nothing() -> None:
+    before = torch.nn.functional.scaled_dot_product_attention
+    with pytest.raises(BackendError, match="`backend` must be 'cupy' or None"):
+        cqs.autograd.replace_sdpa(backend="cuda")
+    assert torch.nn.functional.scaled_dot_product_attention is before
+
+
 def test_layers_on_the_cpu_ignore_the_backend(cupy: ModuleType) -> None:  # noqa: F811
     transformers = pytest.importorskip("transformers", minversion="5.4")
     cqs.huggingface.register("cqs-cupy", backend="cupy")

@@ -2,6 +2,7 @@
 
 import importlib
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -192,3 +193,11 @@ def test_defaults_in_the_reference_are_names() -> None:
     assert "xp=numpy" in page
     assert "other=cqs.kernels.blockwise.attend" in page
     assert " at 0x" not in page
+
+
+@pytest.mark.lengthy
+def test_the_table_of_operations_is_that_of_the_benchmark() -> None:
+    if not pytest.importorskip("torch").__version__.startswith("2.13."):
+        pytest.skip("the operations were counted with PyTorch 2.13")
+    table = subprocess.check_output([sys.executable, DOCS.parent / "benchmarks" / "gpu_operations.py"], text=True)
+    assert f"\n\n{table}\n" in PAGE

@@ -189,3 +189,22 @@ def test_layers_share_the_download_of_a_mask() -> None:
 def test_expanded_padding_becomes_a_rule() -> None:
     padding = np.arange(9) < np.array([4, 7])[:, None, None, None]
     assert Dense(np.broadcast_to(padding, (2, 3, 9, 9))).bind((2,), 3, 9, 9) == KeyLengths([4, 7]).bind((2,), 3, 9, 9)
+
+
+def test_the_backend_leaves_training_to_torch(upload: Any) -> None:
+    tensors = [upload(x).requires_grad_() for x in (Q, K, V)]
+    with patch("cqs.autograd.call.import_cupy"):
+        cqs.autograd.attention(*tensors, backend="cupy").backward(upload(DOUT))
+    assert_exact_gradients([x.grad.cpu().numpy() for x in tensors], DOUT, Q, K, V)
+
+
+@pytest.mark.parametrize(("mib", "is_larger"), [(16, False), (64, True)])
+def test_few_heads_get_the_blocks_that_a_budget_has_room_for(machine: Machine, mib: int, is_larger: bool) -> None:
+    import cupy
+
+    x = np.random.default_rng(0).standard_normal((1, 2048, 8), np.float32)
+    there, options, events = [cupy.asarray(x)] * 3, {"kernel": "blockwise", "memory": mib << 20}, list[Any]()
+    assert (cqs.plan(*there, **options).grain.block_bytes > 2 << 20) == is_larger
+    out = cqs.attention(*there, **options, on_event=events.append)  # whose allocator enforces the budget
+    assert not any(isinstance(event, cqs.events.TaskRetried) for event in events)
+    assert_exact(out.get(), x, x, x)

@@ -11,7 +11,8 @@ from typing import Any, Literal, Never, Unpack, overload
 import cqs.api
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.autograd.mask_copies import unchanging
-from cqs.backend.arrays import is_tensor, may_have_derivative
+from cqs.backend.arrays import is_dual, is_tensor, may_have_derivative
+from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
@@ -25,12 +26,13 @@ from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
 
-__all__ = ["attention", "attention_by_tokens"]
+__all__ = ["attention", "attention_by_tokens", "check_backend", "is_differentiated"]
 
 
 class _Options(SharedOptions, total=False):
     score_mod: Callable[..., Array] | None
     sink_logits: Array | None
+    backend: Literal["cupy"] | None
     dropout_p: float
     seed: int | None
 
@@ -68,6 +70,7 @@ def attention(
     bias: Array | ALiBi | Relative | None = None,
     score_mod: Callable[..., Array] | None = None,
     sink_logits: Array | None = None,
+    backend: Literal["cupy"] | None = None,
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
     dropout_p: float = 0.0,
@@ -94,6 +97,9 @@ def attention(
         gradients. `engine` must then be left out or be a `LocalEngine`. `memory` does not count the gradients of these
         tensors. Each thread holds them for the query heads of two key heads; if `bias` is trained too, a task holds
         them for all its heads.
+    backend : {None, "cupy"}
+        With "cupy", tensors on a GPU are computed by cuDNN and cuBLAS through CuPy, unless the call is differentiated,
+        or has dropout or a `score_mod`. Otherwise they are computed by operations of PyTorch, in at least float32.
     dropout_p : float
         Probability that a weight is dropped, at least 0 and less than 1. The other weights are divided by
         `1 - dropout_p`, as in PyTorch.
@@ -123,7 +129,7 @@ def attention(
     Gradients are computed by `cqs.attention_backward`; see there for their cost. Without a `score_mod`, forward mode,
     second derivatives and the transforms of `torch.func` work too, in O(T) memory; `vmap` makes one call for each
     entry. Forward mode cannot be applied twice. `torch.compile` and `torch.export` get an operator, which has only
-    gradients, except with an `engine`, a `score_mod`, or a mask of NumPy arrays or functions.
+    gradients, except with an `engine`, a `backend`, a `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.
@@ -132,7 +138,7 @@ def attention(
     return _attention(
         q, k, v, workers=workers, memory=memory, mask=mask, is_causal=is_causal, scale=scale, softcap=softcap,
         bias=bias, score_mod=score_mod, sink_logits=sink_logits, engine=engine, strategy=strategy, dropout_p=dropout_p,
-        seed=seed, return_lse=return_lse,
+        seed=seed, return_lse=return_lse, backend=backend,
     )  # fmt: skip
 
 
@@ -148,11 +154,12 @@ def attention_by_tokens(q: Array, k: Array, v: Array, **options: Any) -> Any:
 def _attention(
     q: Array, k: Array, v: Array, *, mask: Mask | Array | None, bias: Array | ALiBi | Relative | None,
     sink_logits: Array | None, dropout_p: float, seed: int | None, return_lse: bool, by_tokens: bool = False,
-    **keywords: Any,
+    backend: str | None, **keywords: Any,
 ) -> Array | tuple[Array, Array]:  # fmt: skip
     scale, softcap, score_mod, memory = (keywords[name] for name in ("scale", "softcap", "score_mod", "memory"))
     _check_differentiable(q, k, v, sink_logits, scale, softcap, score_mod)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
+    check_backend(backend)
     from cqs.autograd.captured import Constants, prepared  # these need PyTorch
     from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
@@ -162,10 +169,12 @@ def _attention(
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
     keywords |= {"scale": scale, "softcap": softcap}
     by_tokens = by_tokens and is_better_by_tokens(q, v, memory)
-    # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
-    is_plain = dropout_p == 0 and score_mod is None and memory is None
     is_trained = _may_be_differentiated(q, k, v, sink_logits, numbers_of(bias), None if is_causal_bias(mask) else mask)
-    if is_plain and not is_trained:
+    is_plain = dropout_p == 0 and score_mod is None
+    if backend is not None and is_plain and q.is_cuda and not is_differentiated(q, k, v, sink_logits, numbers_of(bias)):
+        keywords["backend"] = backend
+    # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
+    if is_plain and memory is None and not is_trained:
         out = empty_by_tokens(q, k, v, q.dtype) if by_tokens else None
         return cqs.api.attention(
             q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, out=out, **keywords
@@ -185,6 +194,15 @@ def _attention(
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
 
+def check_backend(backend: object) -> None:
+    """Raise a `BackendError` unless this is None, or "cupy" and CuPy can be used."""
+    if backend is None:
+        return
+    if not isinstance(backend, str) or backend != "cupy":
+        raise BackendError.of("backend", "be 'cupy' or None", repr(backend), "leave it out")
+    import_cupy()
+
+
 def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, softcap: Any, score_mod: Any) -> None:
     """Refuse arrays that are not tensors, and options whose derivatives would be lost."""
     for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
@@ -200,6 +218,12 @@ def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, 
     if score_mod is not None and is_transformed_by_torch():
         rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
         raise BackendError.of("score_mod", rule, "a function", remedy)
+
+
+def is_differentiated(*arguments: Any) -> bool:
+    """Whether a call with these arguments may be asked for derivatives. Under `no_grad`, parameters do not count."""
+    has_graph, tensors = import_module("torch").is_grad_enabled(), filter(is_tensor, arguments)
+    return is_transformed_by_torch() or any(is_dual(x) or (x.requires_grad and has_graph) for x in tensors)
 
 
 def _may_be_differentiated(*arguments: Any) -> bool:

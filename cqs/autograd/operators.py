@@ -142,6 +142,7 @@ def attend(
     dropout_p: float = 0.0,
     seed: int | None = None,
     return_lse: bool = False,
+    backend: Any = None,
     engine: Any = None,
     **unknown: Any,
 ) -> Array | tuple[Array, Array] | None:
@@ -170,7 +171,7 @@ def attend(
         isinstance(x, (torch.Tensor, type(None))) and not is_causal_bias(x) for x in (mask, bias, sink_logits)
     )
     are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
-    if not (is_known and engine is None and score_mod is None and are_tensors):
+    if not (is_known and backend is None and engine is None and score_mod is None and are_tensors):
         return None
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators

@@ -5,8 +5,9 @@ from concurrent.futures import Executor
 from contextlib import ExitStack
 from importlib import import_module
 from threading import Lock
-from typing import Any, Never, Self
+from typing import Any, Literal, Never, Self
 
+from cqs.autograd.call import check_backend
 from cqs.autograd.sdpa import scaled_dot_product_attention
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
@@ -23,6 +24,7 @@ def replace_sdpa(
     *,
     workers: int | None = None,
     memory: int | str | None = None,
+    backend: Literal["cupy"] | None = None,
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
     **unknown: Never,
@@ -31,7 +33,7 @@ def replace_sdpa(
 
     Parameters
     ----------
-    workers, memory, engine, strategy
+    workers, memory, backend, engine, strategy
         As in `cqs.autograd.attention`, for every call.
 
     Returns
@@ -61,11 +63,18 @@ def replace_sdpa(
     refuse_unknown(replace_sdpa, unknown)
     Scheduler(workers, strategy, memory)
     as_engine(engine)
+    check_backend(backend)
     try:
         torch: Any = import_module("torch")
     except ImportError:
         raise BackendError.of("torch", "be installed", "none that is", "pip install torch") from None
-    options: dict[str, Any] = {"workers": workers, "memory": memory, "engine": engine, "strategy": strategy}
+    options: dict[str, Any] = {
+        "workers": workers,
+        "memory": memory,
+        "engine": engine,
+        "strategy": strategy,
+        "backend": backend,
+    }
 
     def replacement(*arguments: Any, **named: Any) -> Any:  # not a `partial`: `torch.compile` asks for its name
         return scaled_dot_product_attention(*arguments, **(options | named))

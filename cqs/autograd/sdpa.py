@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import Executor
 from math import lcm
-from typing import Any, Never, cast
+from typing import Any, Literal, Never, cast
 
 from cqs.autograd.call import attention, attention_by_tokens
 from cqs.autograd.mask_copies import downloaded
@@ -30,6 +30,7 @@ def scaled_dot_product_attention(
     enable_gqa: bool = False,
     workers: int | None = None,
     memory: int | str | None = None,
+    backend: Literal["cupy"] | None = None,
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
     **unknown: Never,
@@ -54,7 +55,7 @@ def scaled_dot_product_attention(
         Factor that scores are multiplied by; `1 / sqrt(D)` by default.
     enable_gqa : bool
         Whether consecutive query heads may share a head of keys or values. Heads are the third axis from the end.
-    workers, memory, engine, strategy
+    workers, memory, backend, engine, strategy
         As in `cqs.autograd.attention`.
 
     Returns
@@ -89,7 +90,7 @@ def scaled_dot_product_attention(
         hiding["mask"] = _kept(hiding["mask"])
     out = (attention_by_tokens if by_tokens else attention)(
         q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
-        strategy=strategy,
+        strategy=strategy, backend=backend,
     )  # fmt: skip
     if by_tokens:
         return out.transpose(1, 2).contiguous().transpose(1, 2)  # as by PyTorch's kernels, so that callers may `view`

@@ -6,15 +6,14 @@ from importlib import import_module
 from typing import Any, Literal
 
 import cqs.api
-from cqs.autograd.call import attention_by_tokens
+from cqs.autograd.call import attention_by_tokens, check_backend, is_differentiated
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
 from cqs.autograd.sdpa import mask_or_bias
-from cqs.backend.arrays import is_dual, is_tensor
-from cqs.backend.cuda_libraries import import_cupy
+from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
 from cqs.engines import as_engine
 from cqs.errors import BackendError, OptionError
-from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.graphs import is_traced_by_torch
 from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, mask_of, without_blind_rows
@@ -72,10 +71,7 @@ def register(
         raise OptionError.of(unknown, f"be one of {', '.join(_OPTIONS)}", repr(options[unknown]), "leave it out")
     if not isinstance(name, str) or not name:
         raise OptionError.of("name", "be a name", repr(name), "as in 'cqs'")
-    if backend not in (None, "cupy"):
-        raise BackendError.of("backend", "be 'cupy' or None", repr(backend), "leave it out")
-    if backend == "cupy":
-        import_cupy()
+    check_backend(backend)
     ignored = checked_names(ignore)
     Scheduler(options.get("workers"), options.get("strategy", "auto"), options.get("memory"))
     as_engine(options.get("engine"))
@@ -112,8 +108,6 @@ def _attention(
         **extras: Any,
     ) -> tuple[Array, None]:
         """Compute attention for `(B, H, T, D)`, `(B, G, S, D)` and `(B, G, S, E)`; return it as `(B, T, H, E)`."""
-        import torch
-
         if query.shape[0] == 1:  # learned queries, for all entries
             query = query.expand(key.shape[0], -1, -1, -1)
         extras = {name: x for name, x in extras.items() if name not in ignored}
@@ -130,9 +124,7 @@ def _attention(
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
-        arrays = [query, key, value, *(x for x in score_arrays.values() if x is not None)]
-        has_gradients = any(is_dual(x) or (x.requires_grad and torch.is_grad_enabled()) for x in arrays)
-        if dropout > 0 or has_gradients or is_traced_by_torch() or is_transformed_by_torch():
+        if dropout > 0 or is_traced_by_torch() or is_differentiated(query, key, value, bias, s_aux):
             attend: Callable[..., tuple[Array, Array]] = partial(attention_by_tokens, dropout_p=dropout)
         else:
             by_tokens = is_better_by_tokens(query, value, options.get("memory"))

@@ -11,7 +11,7 @@ from cqs.schedule.task import HeadBlock
 
 __all__ = [
     "ARRAY_BLOCK_BYTES", "BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "PLAIN_BLOCK_BYTES", "RUN_RESULTS", "STACK_NUMBERS",
-    "Grain", "Setting", "block_steps", "head_block", "largest_block", "longest_axis", "n_head_blocks",
+    "Grain", "Setting", "block_steps", "head_block", "largest_block", "largest_heads", "longest_axis", "n_head_blocks",
 ]  # fmt: skip
 
 BLOCK_BYTES = 2 << 20  # size of a kernel's block of scores; fastest in benchmarks, see docs/decisions
@@ -278,6 +278,11 @@ def n_head_blocks(problem: AttentionProblem, grain: Grain) -> int:
     if grain.kv_heads is None:
         return 1
     return prod(-(-n // step) for n, step in block_steps(problem, grain))
+
+
+def largest_heads(problem: AttentionProblem, grain: Grain) -> int:
+    """Return the most query heads of a task, over all of its batch entries."""
+    return prod(largest_block(problem, grain)) * problem.n_heads // max(problem.n_kv_heads, 1)
 
 
 def largest_block(problem: AttentionProblem, grain: Grain) -> tuple[int, int]:

@@ -5,12 +5,11 @@ A block gets more heads before it gets more tokens: heads share the work on thei
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from math import prod
 
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Setting
 from cqs.schedule.block_sizes import blockwise_block
-from cqs.schedule.settings import ARRAY_BLOCK_BYTES, BLOCK_BYTES, largest_block, n_head_blocks
+from cqs.schedule.settings import ARRAY_BLOCK_BYTES, BLOCK_BYTES, largest_heads, n_head_blocks
 from cqs.schedule.stacks import most_under_masks, numbers_of_a_head, suits_tall_blocks
 
 __all__ = ["gpu_grains", "n_blocks"]
@@ -29,7 +28,7 @@ def gpu_grains(p: AttentionProblem, setting: Setting, choices: Iterable[Grain]) 
 
     def filling(of_tasks: Grain, numbers: int) -> Grain:
         low = min(4 * numbers, BLOCK_BYTES)
-        n_heads = most_under_masks(_n_heads(p, of_tasks), p.mask, (p.n_heads, T, S), low, is_on_gpu=True)
+        n_heads = most_under_masks(largest_heads(p, of_tasks), p.mask, (p.n_heads, T, S), low, is_on_gpu=True)
         stack = max(min(numbers // of_a_head(low), n_heads), 1)
         fitting = [size for size in tall if low == BLOCK_BYTES and stack * of_a_head(size) <= numbers]
         return replace(of_tasks, stack=stack, block_bytes=max([low, *fitting], key=of_a_head))
@@ -45,10 +44,5 @@ def n_blocks(p: AttentionProblem, grain: Grain, flops: float, n_calls: int) -> f
     rows, columns = blockwise_block(grain.block_bytes)
     of_rows = max(-(-p.n_keys // columns) * flops / max(p.flops_without_mask, 1), 1)
     of_mask = 0 if p.mask.hides_nothing else p.n_queries / _MASKED_ROWS
-    n_stacks = n_head_blocks(p, grain) * -(-_n_heads(p, grain) // (grain.stack or 1))
+    n_stacks = n_head_blocks(p, grain) * -(-largest_heads(p, grain) // (grain.stack or 1))
     return n_stacks * (-(-p.n_queries // rows) * of_rows + of_mask + n_calls - 1)
-
-
-def _n_heads(p: AttentionProblem, grain: Grain) -> int:
-    """Return the most query heads of a task."""
-    return prod(largest_block(p, grain)) * p.n_heads // max(p.n_kv_heads, 1)
