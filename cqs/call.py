@@ -210,9 +210,9 @@ def _refuse_overlaps(
     """Refuse an output that shares memory or a file with a mask or bias, which are read while it is written."""
     of_bias = [] if bias is None or isinstance(bias, ALiBi) else [("bias", numbers_of(bias))]
     for name, array in [*(("mask", x) for x in problem.mask.arrays), *of_bias] if out is not None else ():
-        if target.kind == "given":
-            refuse_overlap(out, **{name: array})
-        refuse_shared(out, {name: ArrayInput(array)})
+        if target.view is not None:
+            refuse_overlap(target.view, **{name: array})
+        refuse_shared(out if target.view is None else target.view, {name: ArrayInput(array)})
 
 
 def _check_keeping(job: Job, engine: Engine, out: Any) -> None:

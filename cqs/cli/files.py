@@ -20,7 +20,7 @@ from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
 from cqs.sources.overlap import is_in
-from cqs.units import shortened
+from cqs.units import format_bytes, shortened
 
 __all__ = [
     "FileInput",
@@ -110,7 +110,7 @@ def input_of(path: str) -> FileInput:
         array = np.load(path, mmap_mode="r", allow_pickle=False)
     except (*_UNREADABLE, OSError):  # Windows reports a truncated file as a lack of memory
         return path  # reading it later raises an error that explains the problem
-    return path if array.flags.c_contiguous else _as_saved(array)
+    return path if array.flags.c_contiguous else read_array(path, path)
 
 
 def read_array(option: str, path: str) -> npt.NDArray[Any]:
@@ -120,11 +120,13 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
         raise OptionError.of(option, "be a .npy file", f"the directory {path}", "save the array by `np.save`")
     _refuse_archive(path)
     try:
-        array: npt.NDArray[Any] = np.lib.format.open_memmap(path, "r")
+        array: np.memmap[Any, Any] = np.lib.format.open_memmap(path, "r")
     except (*_UNREADABLE, OSError) as error:
         if isinstance(error, OSError) and getattr(error, "winerror", None) != _BEYOND_THE_END:
             raise
         raise _unreadable(path, "a complete .npy file of numbers", error) from None
+    if (n_spare := os.path.getsize(path) - array.offset - array.nbytes) > 0:
+        raise OptionError.of(path, "end where its header says", f"{format_bytes(n_spare)} more", "write it again")
     return _as_saved(array)
 
 

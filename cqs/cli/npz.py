@@ -31,13 +31,14 @@ def read_npz(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[str, npt
 
 def _mapped(path: str, archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> npt.NDArray[Any] | None:
     """Map a member. None if it is left to NumPy, which also says what is wrong with an invalid one."""
-    if member.compress_type != zipfile.ZIP_STORED or member.file_size <= _SMALL:
-        return None
     with archive.open(member) as npy:
         is_first_version = np.lib.format.read_magic(npy) == (1, 0)
         read = np.lib.format.read_array_header_1_0 if is_first_version else np.lib.format.read_array_header_2_0
         (shape, is_fortran, dtype), start = read(npy), npy.tell()
-        if dtype.hasobject or start + prod(shape) * dtype.itemsize != member.file_size:
+        n_spare = member.file_size - start - prod(shape) * dtype.itemsize
+        if n_spare > 0 and not dtype.hasobject:  # NumPy would stop before the end, and so before the checksum
+            raise ValueError(f"{member.filename} has {n_spare} bytes more than its header says")
+        if dtype.hasobject or n_spare or member.compress_type != zipfile.ZIP_STORED or member.file_size <= _SMALL:
             return None
         while npy.read(_SMALL):  # at the end, `zipfile` compares the checksum
             pass

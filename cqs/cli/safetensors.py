@@ -43,9 +43,12 @@ def read_safetensors(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[
             entries = {name: header[name] for name in wanted if name in header}
             data = np.memmap(file, np.uint8, "r").view(np.ndarray)[8 + length :]
             arrays = {name: _array(name, entry, data) for name, entry in entries.items()}
+            end = max((x["data_offsets"][1] for name, x in header.items() if name != "__metadata__"), default=0)
+            if end != len(data):
+                raise ValueError(f"its arrays have {end} bytes, but {len(data)} follow its header")
         except DTypeError:
             raise
-        except (ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
+        except (ValueError, TypeError, LookupError, OverflowError, RecursionError) as error:
             raise _damaged(path, f"{type(error).__name__}: {error}") from None
     return [str(name) for name in header if name != "__metadata__"], arrays
 

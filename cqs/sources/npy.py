@@ -22,7 +22,7 @@ from cqs.backend.arrays import dtype_of
 from cqs.caching import lazy_property
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error, read_at, settle
-from cqs.sources.on_disk import native
+from cqs.sources.on_disk import absolute, native
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
 from cqs.units import format_bytes
@@ -60,7 +60,7 @@ class NpyInput:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.fspath(path)
-        self.place = os.path.abspath(self.path)
+        self.place = absolute(self.path)
         try:
             self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115  # closed by `close`
         except OSError as error:

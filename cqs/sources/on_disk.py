@@ -1,15 +1,22 @@
 """Common base of inputs and outputs that wrap an array on disk of another library."""
 
+import os
 from contextlib import AbstractContextManager, nullcontext
 from threading import RLock
 from typing import Any
 
 import numpy as np
 
-__all__ = ["OnDisk", "chunk_shape", "native"]
+__all__ = ["OnDisk", "absolute", "chunk_shape", "native"]
 
 _NOT_THREAD_SAFE = ("netCDF4.", "tables.")  # not even for different files: they crash, or return wrong numbers
 _one_at_a_time = RLock()
+
+
+def absolute(path: str) -> str:
+    """Return an absolute path, which keeps its links if it can. `abspath` alone takes `link/../x` for `x`."""
+    plain, real = os.path.abspath(path), os.path.realpath(path)
+    return plain if os.path.realpath(plain) == real else real
 
 
 def native(dtype: Any) -> np.dtype[Any]:
@@ -60,7 +67,7 @@ class OnDisk:
     def shape(self) -> tuple[int, ...]:
         """The shape of the array."""
         with self.turn:
-            return tuple(self.array.shape)
+            return tuple(self.array.shape or ())  # None for `h5py.Empty`
 
     @property
     def dtype(self) -> np.dtype[Any]:

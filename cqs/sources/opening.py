@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -154,6 +154,8 @@ class Target:
         Shape of the parts that can only be written as a whole; see `Setting.out_chunk`.
     stored : ZarrOutput or None
         The output, if it is a Zarr array that exists already.
+    view : array or None
+        The output, if it is an array of the caller; or the first token of an array that it wraps.
     """
 
     kind: Literal["new", "given", "written"]
@@ -163,6 +165,7 @@ class Target:
     cached_bytes: int = 0
     chunk: tuple[int, ...] = ()
     stored: ZarrOutput | None = None
+    view: Array | None = field(default=None, compare=False, repr=False)
 
 
 def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Target:
@@ -197,11 +200,12 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
         target = _written(slice_output, problem, source, slice_output.begin)
         if (first := slice_output.first) is not None:  # it may wrap an array, as xarray does
             refuse_overlap(first, **in_memory(_by_name(source)))
-        return target
+            refuse_shared(first, _by_name(source))
+        return replace(target, view=first)
     check_out(out, problem, **in_memory(_by_name(source)))
     namespace_of(q=like, out=out)
     refuse_shared(out, _by_name(source))
-    return Target("given", dtype_name(out), lambda: ArrayOutput(out))
+    return Target("given", dtype_name(out), lambda: ArrayOutput(out), view=out)
 
 
 def _written(output: Output, problem: AttentionProblem, source: InputSource, begin: Callable[[], Output]) -> Target:

@@ -1,7 +1,7 @@
 """Checking whether an output on disk is also an input."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -11,11 +11,12 @@ from numpy.lib.array_utils import byte_bounds
 
 from cqs.backend.arrays import may_overlap, viewed_by
 from cqs.errors import OptionError
-from cqs.sources.arrays import ArrayInput
 from cqs.sources.hdf5 import dataset_of, file_of
 from cqs.sources.lazy_arrays import sources_of
 from cqs.sources.npy import NpyInput
+from cqs.sources.slices import SliceInput
 from cqs.sources.source import Input
+from cqs.sources.virtual import datasets_behind
 from cqs.sources.zarr_stores import directory_behind, is_zarr
 
 __all__ = ["is_in", "is_same_file", "refuse_shared", "shared_error", "zarr_arrays_of"]
@@ -38,15 +39,17 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
     OptionError
         If an input is in the output. The message names the input.
     """
-    places = [Path(out)] if isinstance(out, (str, os.PathLike)) else _places_of(out)
+    written = [out, *datasets_behind(out)]
+    places = [Path(out)] if isinstance(out, (str, os.PathLike)) else [p for x in written for p in _places_of(x)]
     for name, x in inputs.items():
-        array = dataset_of(getattr(x, "array", x))
-        if isinstance(x, ArrayInput) and _mapped(out) is not None and not _share_bytes(out, array):
-            continue  # separate parts of the same file are fine
-        arrays = [x for source in (array, *sources_of(array)) for x in _with_viewed(source, out)]
-        input_places = [Path(x.place)] if isinstance(x, NpyInput) else [p for a in arrays for p in _places_of(a)]
-        if any(_is_same(out, a) for a in arrays) or any(is_in(p, target) for p in input_places for target in places):
-            raise shared_error(out_name, name, str(places[0] if places else out))
+        for array in _arrays_of(x):
+            if _mapped(out) is not None and isinstance(array, np.ndarray):  # separate parts of a file are fine
+                is_shared = _share_bytes(out, array)
+            else:
+                is_shared = any(_is_same(target, array) for target in written)
+                is_shared |= any(is_in(*pair) for pair in product(_places_of(array), places))
+            if is_shared:
+                raise shared_error(out_name, name, str(places[0] if places else out))
 
 
 def shared_error(out_name: str, name: str, where: str) -> OptionError:
@@ -61,32 +64,25 @@ def zarr_arrays_of(x: Input) -> list[Any]:
     return list(filter(is_zarr, (array, *sources_of(array))))
 
 
-def _with_viewed(array: Any, out: Any) -> list[Any]:
-    """Return an array, and the datasets that it is a virtual dataset of, at any depth, in its file or that of `out`."""
-    if not getattr(array, "is_virtual", False):
-        return [array]
-    files, found = [x.file for x in (array, out) if file_of(x) is not None], [array]
-    for dataset in found:  # which grows
-        for path in _places_of(dataset)[1:]:
-            for file, parent in product(files, path.parents):
-                if parent.is_file() and is_same_file(parent, Path(file.filename)):
-                    source = file.get(path.relative_to(parent).as_posix())
-                    found += [source] if source is not None and source not in found else []
-    return found
+def _arrays_of(x: Input) -> Iterator[Any]:
+    """Yield what an input is read from, at any depth. Of an array that it wraps, that is the first token."""
+    array = dataset_of(getattr(x, "array", x))
+    for source in (array, *sources_of(array)):
+        yield source
+        yield from datasets_behind(source)
+    if isinstance(x, SliceInput) and (first := x.first) is not None:
+        yield first
 
 
 def _places_of(array: Any) -> list[Path]:
-    """Return the path of an array, and those of the datasets that it is a view of; none if it is not on local disks.
+    """Return the path of an array, or none if it is not on a local disk.
 
-    For h5py, a path is that of the file joined with the name of the dataset.
+    For h5py, it is the path of the file joined with the name of the dataset.
     """
-    place = file_of(array)
-    if place is not None:
-        file = Path(place[0])
-        views = array.virtual_sources() if getattr(array, "is_virtual", False) else ()
-        files = [file if view.file_name == "." else file.parent / view.file_name for view in views]
-        names = [place[1], *(view.dset_name for view in views)]
-        return [path / name.lstrip("/") for path, name in zip([file, *files], names, strict=True)]
+    if isinstance(array, NpyInput):
+        return [Path(array.place)]
+    if (place := file_of(array)) is not None:
+        return [Path(place[0], place[1].lstrip("/"))]
     mapped = _mapped(array)
     if mapped is not None:
         return [Path(mapped.filename)]

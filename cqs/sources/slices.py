@@ -1,6 +1,6 @@
 """Arrays on disk of other libraries: any object with `shape`, `dtype` and slicing, such as an h5py dataset."""
 
-import os
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,8 +18,9 @@ from cqs.sources.files import Stamp, changed_error
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
 from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
-from cqs.sources.on_disk import OnDisk, chunk_shape, native
+from cqs.sources.on_disk import OnDisk, absolute, chunk_shape, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
+from cqs.sources.virtual import refuse_gaps
 from cqs.sources.zarr_stores import is_zarr
 from cqs.types import HeadIndex
 
@@ -28,6 +29,7 @@ __all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
 _INDEX_BYTES, _MOST_INDEX_BYTES = 640, 14 << 20  # that HDF5 was measured to keep for each chunk, and for all
 _ENTRY_BYTES = 400  # the same for a chunk in its cache, beside the numbers
+_without_gaps: deque[tuple[str, str, Stamp]] = deque(maxlen=16)  # virtual datasets that an earlier task has checked
 
 
 def is_sliceable(x: object) -> bool:
@@ -96,6 +98,7 @@ class SliceInput(OnDisk):
         stores = Stores.of(sources, name)
         for source in (dataset_of(array), *(x for x in sources if stores is None or not is_zarr(x))):
             refuse_unfinished(source, name)
+            refuse_gaps(source, name)
         return cls(array, name, stamp_of(dataset_of(array)), stores)
 
     @property
@@ -184,7 +187,7 @@ class SliceInput(OnDisk):
             return type(self), (self.array, self.name, None, stores, True)
         file = dataset.file
         described = self.name, self._stamp, tuple(self.shape), self.dtype, file.mode != "r", file.driver
-        return _Elsewhere, (os.path.abspath(file.filename), name_in_file(dataset), *described)
+        return _Elsewhere, (absolute(file.filename), name_in_file(dataset), *described)
 
 
 @dataclass(frozen=True)
@@ -219,6 +222,9 @@ class _Elsewhere:
             raise _unreadable(self.name, str(error)) from error
         if self.stamp is not None and current[:2] != self.stamp[:2]:  # another machine may have a copy
             raise _changed(self.name, self.path, self.stamp.difference(current))
+        if array.is_virtual and (place := (self.path, self.dataset, current)) not in _without_gaps:
+            refuse_gaps(array, self.name)  # this process may be in another directory, or on another machine
+            _without_gaps.append(place)
         return SliceInput(array if array.dtype == self.dtype else array.astype(self.dtype), self.name, current)
 
 

@@ -76,6 +76,7 @@ class ZarrOutput(OnDisk):
     layout: Layout
     inputs: Mapping[str, Input] = field(default_factory=dict, kw_only=True)
     _run: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
+    _witnesses: list[tuple[int, ...]] = field(default_factory=list, kw_only=True)  # see `_has_lost_rows`
 
     @classmethod
     def of(cls, array: Any, **inputs: Input) -> Self:
@@ -87,7 +88,7 @@ class ZarrOutput(OnDisk):
             If the array was resized or replaced since it was opened.
         """
         output = cls(array, layout_of(array, "out"), inputs=inputs)
-        output._stored_attributes()
+        output._current()
         return output
 
     @property
@@ -117,7 +118,7 @@ class ZarrOutput(OnDisk):
         OutputError
             If the array cannot be written to.
         """
-        earlier = self._stored_attributes()
+        earlier = dict(self._current().attrs)
         self._mark(earlier, is_complete=False)
         try:
             for name, x in self.inputs.items():
@@ -145,6 +146,10 @@ class ZarrOutput(OnDisk):
                 threads.share(some, lambda part, _: self._write_chunk(*part), len(some))
         finally:
             threads.shutdown()
+        if block.size and not self._witnesses:
+            largest = np.abs(row := block[(-1,) * (block.ndim - 1)]).argmax()
+            if not self._is_fill(row[largest].astype(self.dtype)):
+                self._witnesses.append((*(axis[-1] for axis in bounds[:-1]), int(largest)))
 
     def _write_chunk(self, place: tuple[slice, ...], rows: npt.NDArray[Any]) -> None:
         """Write to one chunk, and wait for the request to end in any case.
@@ -169,9 +174,13 @@ class ZarrOutput(OnDisk):
         Raises
         ------
         OutputError
-            If another run has written to the array as well, or its store fails. It stays marked as incomplete.
+            If another run has written to the array as well or emptied it, or its store fails. It stays marked as
+            incomplete.
         """
-        attributes = self._stored_attributes()
+        attributes = dict((current := self._current()).attrs)
+        if (current is self.array or NAME not in attributes) and self._has_lost_rows():
+            self._mark(attributes, is_complete=False)
+            raise OutputError(f"{self.where} was removed or created anew while it was written; run again")
         is_ours = NAME not in attributes or run_of(attributes) == self._run
         self._mark(attributes, is_complete=is_ours)
         if not is_ours:
@@ -181,10 +190,20 @@ class ZarrOutput(OnDisk):
     def abandon(self) -> None:
         """Do nothing. The contents of the array are undefined, and it stays marked as incomplete."""
 
-    def _stored_attributes(self) -> dict[str, Any]:
-        """Return the attributes in the store, which others may have set."""
+    def _has_lost_rows(self) -> bool:
+        """Whether a number that was written early is gone. The mark also goes if an old handle sets attributes."""
         try:
-            return dict(read_again(self.array, "out").attrs)
+            return any(self._is_fill(self.array[index]) for index in self._witnesses)
+        except Exception as error:  # stores raise errors of any type
+            raise _failed(self.where, error) from error
+
+    def _is_fill(self, number: Any) -> bool:
+        return bool(np.isnan(number) or number == (self.array.fill_value or 0))
+
+    def _current(self) -> Any:
+        """Return the array with the attributes in the store, which others may have set; see `current_of`."""
+        try:
+            return read_again(self.array, "out")
         except SourceError as error:
             raise OutputError(str(error)) from error
 
@@ -281,7 +300,8 @@ class ZarrFileOutput(ZarrOutput):
             self.abandon()
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
         try:
-            _replace(unfinished, self.path, self._replaces)
+            with delayed_interrupts():  # for a moment, neither array has the name
+                _replace(unfinished, self.path, self._replaces)
         except OSError as error:
             remedy = f"the complete output is {unfinished}, and may be renamed"
             raise OutputError(f"{self.path} cannot be written: {error.strerror or error}; {remedy}") from error

@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error
-from cqs.sources.on_disk import OnDisk, native
+from cqs.sources.on_disk import OnDisk, absolute, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
 from cqs.sources.zarr_stores import (
     directory_of,
@@ -194,7 +194,7 @@ class ZarrInput(OnDisk):
             raise SourceError(f"{text} is a directory without zarr.json; give a Zarr array, or a .npy file")
         zarr = import_zarr()
         try:
-            node = zarr.open(Path(os.path.abspath(text)), mode="r")  # may be sent to another process
+            node = zarr.open(Path(absolute(text)), mode="r")  # may be sent to another process
         except Exception as error:  # damaged JSON, unknown codecs, denied access
             raise SourceError(f"{text} is not a complete Zarr array ({reason_in(error)}); write it again") from None
         if not isinstance(node, zarr.Array):
