@@ -302,7 +302,7 @@ def test_a_helper_whose_thread_did_not_start_is_waited_for(monkeypatch: pytest.M
             time.sleep(0.2)
         done.append(item)
 
-    threads._pool(2).submit(is_free.wait, 10)  # the only thread of the pool is busy with another call
+    threads._pool(3).submit(lambda: is_free.wait(10))  # the only thread that has started is busy with another call
     monkeypatch.setattr(threading.Thread, "start", start)
     try:
         threads.share([0, 1], work, 2)

@@ -3,7 +3,6 @@
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
@@ -14,6 +13,7 @@ from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
 from cqs.backend.interrupts import delayed_interrupts
 from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
+from cqs.backend.pool import Pool
 from cqs.backend.workspace import Workspace
 from cqs.machine import WAIT, available_cpus, has_threads
 
@@ -91,12 +91,11 @@ def most_borrowed() -> int:
 
 
 class Threads:
-    """Thread pools, which are started when first needed, and workspaces that are reused."""
+    """A pool of threads, and workspaces that are reused."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._pools: list[ThreadPoolExecutor] = []  # the last one is in use; the others were too small
-        self._size = 0  # threads that the last pool is for
+        self._helpers = Pool()
         self._n_asked: dict[object, int] = {}  # threads of the pool, by each call of `share` that has not returned
         self._spare: list[Workspace] = []
         self.n_users = 0
@@ -152,30 +151,25 @@ class Threads:
         self._pool(n_threads)
 
     def shutdown(self) -> None:
-        """Shut down all pools."""
-        for pool in self._pools:
-            pool.shutdown()
+        """End all threads."""
+        self._helpers.shutdown()
 
     def rest(self) -> None:
-        """Free the buffers, and shut down all pools but the last. Its threads stay idle until they are needed."""
+        """Free the buffers. Threads stay idle, and the next call uses only as many of them as it asks for."""
         self._spare.clear()
-        while len(self._pools) > 1:
-            self._pools.pop(0).shutdown()
+        self._helpers.size = 0
 
     def _ask(self, call: object, n_helpers: int) -> None:
         """Grow the pool if calls that run at the same time need more helpers than it has, and there are CPUs left."""
         self._n_asked[call] = n_helpers
         asked = self._n_asked.copy()  # in one step, unlike a loop
-        if len(asked) > 1 and (n_threads := sum(asked.values()) + 1) > self._size:
-            self._pool(available_cpus(max(n_threads, 2 * self._size)))  # doubled, since the old pools stay for a while
+        if len(asked) > 1 and (n_asked := sum(asked.values())) > self._helpers.size:
+            self._pool(available_cpus(n_asked + 1))
 
-    def _pool(self, n_threads: int) -> ThreadPoolExecutor:
+    def _pool(self, n_threads: int) -> Pool:
         with self._lock:
-            if self._size < n_threads:
-                self._size = n_threads
-                n_helpers = max(n_threads - 1, 1)  # the caller is one of the threads
-                self._pools.append(ThreadPoolExecutor(n_helpers, thread_name_prefix="cqs-compute"))
-            return self._pools[-1]
+            self._helpers.size = max(self._helpers.size, n_threads - 1, 1)  # the caller is one of the threads
+        return self._helpers
 
     def _help(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None], modes: Modes) -> None:
         with limited_in_this_thread(), plain_arithmetic(), modes.entered():
