@@ -2,18 +2,20 @@
 
 from collections.abc import Callable
 from functools import partial
+from operator import iadd
 
 import numpy as np
 
 from cqs.backend.allocation import zeros
 from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, plain_arithmetic
+from cqs.backend.row_parts import by_rows
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import Gradients, GradientsWithBias
 from cqs.backward.worker import GradientResult
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
-from cqs.schedule import HeadBlock, Plan
+from cqs.schedule import HeadBlock, Plan, Task
 from cqs.scores import Relative, numbers_of
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
@@ -97,7 +99,7 @@ class GradientAdder:
         elif heads is None and self._gradients is None and not self._is_rounded and all(map(can_adopt, whole)):
             self._gradients = whole  # saves a pass, and the memory of a copy
         else:
-            self._write(heads, whole)
+            self._write(result.task, whole)
         if self._captured is not None and result.captured is not None:
             self._captured.add(result.captured)
         if self._of_bias is not None:
@@ -112,16 +114,17 @@ class GradientAdder:
 
     def _sum_rows(self, result: GradientResult) -> None:
         task = result.task
+        add = partial(by_rows, iadd, threads=self._idle_after(task))
         sums = self._sums = self._sums or self._new_sums(task.heads)
         for strip, dq in zip(task.strips, result.queries, strict=True):
-            sums.dq[..., strip.query.start : strip.query.stop, :] += dq
+            add(sums.dq[..., strip.query.start : strip.query.stop, :], dq)
         for group, (dk, dv) in zip(task.key_groups, result.keys, strict=True):
-            sums.dk[..., group.start : group.stop, :] += dk
-            sums.dv[..., group.start : group.stop, :] += dv
+            add(sums.dk[..., group.start : group.stop, :], dk)
+            add(sums.dv[..., group.start : group.stop, :], dv)
         if (task.index + 1) % self._plan.workers == 0:
             self._sums = None
             if self._is_rounded:
-                self._write(task.heads, sums)
+                self._write(task, sums)
 
     def _new_sums(self, heads: HeadBlock | None) -> Gradients:
         gradients = self._of_heads(heads)
@@ -131,10 +134,15 @@ class GradientAdder:
             x[...] = 0
         return gradients
 
-    def _write(self, heads: HeadBlock | None, sums: Gradients) -> None:
+    def _write(self, task: Task, sums: Gradients) -> None:
         """Copy complete sums to the gradients, which rounds them if those have 16 bits."""
-        for gradient, x in zip(self._of_heads(heads), sums, strict=True):
-            _copy(self._plan, gradient, x)
+        for gradient, x in zip(self._of_heads(task.heads), sums, strict=True):
+            by_rows(partial(_copy, self._plan), gradient, x, threads=self._idle_after(task))
+
+    def _idle_after(self, task: Task) -> int:
+        """Return the threads that can add the result of a task: its team, or all if no other task is left to begin."""
+        threads, in_flight = self._plan.setting.threads, self._plan.setting.in_flight
+        return threads if task.index >= len(self._plan) - in_flight else threads // in_flight
 
 
 class _BiasAdder:

@@ -7,7 +7,7 @@ threads; see `cqs.backward.units`. The work on one block is in `cqs.kernels.comp
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from math import prod
+from math import isqrt, prod
 
 import numpy as np
 
@@ -45,10 +45,11 @@ from cqs.schedule.call_shape import CallShape
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Booleans, Integers
 
-__all__ = ["UNITS_A_THREAD", "Call", "differentiate_compiled", "is_supported"]
+__all__ = ["Call", "differentiate_compiled", "is_supported"]
 
 _LEAST_WORK = 1 << 27  # multiplications of a unit of work, if there are enough units, as each takes 0.8 ms of Python
-UNITS_A_THREAD = 4  # units of work that are enough for a thread
+_PYTHON_WORK = 1 << 22  # multiplications that take at most as long as that Python holds the GIL
+_UNITS_A_THREAD = 4  # units of work that are enough for a thread
 _WEIGHING = 50  # cost of turning a product into a score gradient, in multiplications
 _SMALL_ROWS = 16  # strips of at most this many rows may share a block
 
@@ -167,10 +168,20 @@ class Call:
         rows.sort(key=lambda blocks: blocks[0].start)
         if not self.shape.is_shared:
             return whole_heads(heads, rows, len(heads))
-        most_heads = len(heads) // (UNITS_A_THREAD * n_threads)
+        most_heads = len(heads) // (_UNITS_A_THREAD * n_threads)
         if self.sharing.threads > 1 and most_heads == 0 and len(heads) % n_threads:
             return in_turns(heads, rows)
+        if (n_units := self.n_units(n_threads)) < _UNITS_A_THREAD * n_threads:
+            return whole_heads(heads, rows, -(-len(heads) // n_units))
         return whole_heads(heads, rows, max(min(_LEAST_WORK // self.work_of_a_key_head, most_heads), 1))
+
+    def n_units(self, n_threads: int) -> int:
+        """Return how many units of work suit so many threads.
+
+        Their Python runs on one thread at a time. Beyond the square root of the work, it takes longer than a unit.
+        """
+        most = max(isqrt(len(self.heads) * self.work_of_a_key_head // _PYTHON_WORK), 2 * _UNITS_A_THREAD)
+        return min(most // n_threads, _UNITS_A_THREAD) * n_threads or most
 
     @property
     def work_of_a_key_head(self) -> int:

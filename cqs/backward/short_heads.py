@@ -16,7 +16,7 @@ from cqs.backend.threads import compute_threads
 from cqs.backend.workspace import Workspace
 from cqs.backward.items import BIAS, BLOCKS, items_of
 from cqs.backward.kernel import QueryRows
-from cqs.backward.numba import UNITS_A_THREAD, Call, is_supported
+from cqs.backward.numba import Call, is_supported
 from cqs.backward.units import ENOUGH_HEADS, MOST_SUMMED, Part
 from cqs.caching import lazy_property
 from cqs.kernels import KeyChunk, Region
@@ -145,7 +145,7 @@ class _ShortHeads:
         if sums is not None:
             kv_heads *= np.array(sums.shape[:-2]) > 1
         targets, of_items = np.unique(np.ravel_multi_index(kv_heads.T, self.call.dq.shape[:-2]), return_inverse=True)
-        n_units = min(UNITS_A_THREAD * n_threads if n_threads > 1 else 1, len(targets))
+        n_units = min(self.call.n_units(n_threads) if n_threads > 1 else 1, len(targets))
         units = of_items * n_units // len(targets)
         return [items[units == n] for n in range(n_units)]
 

@@ -1,5 +1,6 @@
 """Inputs of the backward pass: the inputs of attention, its output, and the gradient of the output."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from cqs.backend.arrays import dtype_of, namespace_of, row_dots
@@ -61,20 +62,20 @@ class GradientSource:
     dlse: Input | None = None
     rest: Input | None = None
 
-    def rows(self, group: Group, heads: HeadBlock | None = None) -> QueryRows:
+    def rows(self, group: Group, heads: HeadBlock | None = None, dots: Callable[..., Array] = row_dots) -> QueryRows:
         """Return the rows of some queries, and compute their delta, the dot product of output and output gradient.
 
         The derivative of the log-sum-exp with respect to a score is the weight of that score. So the gradient of a
         score is `weight * (dout @ value - delta + dlse)`: the gradient of the log-sum-exp is subtracted from delta.
         Weights that are computed without the `rest` are too large by `exp(rest)`. All gradients are linear in `dout`
-        and delta, so these are divided by it instead.
+        and delta, so these are divided by it instead. `dots` does what `row_dots` does.
         """
         lead = None if heads is None else heads.of_queries
         inputs = {"q": self.inputs.q, "out": self.out, "dout": self.dout, "lse": self.lse}
         q, out, dout, lse = (read_group(name, x, lead, group) for name, x in inputs.items())
         xp = namespace_of(dout=dout)
         dtype = dtype_of(xp, self.problem.accumulator_dtype)
-        delta = row_dots(dout, out, dtype)
+        delta = dots(dout, out, dtype)
         if self.dlse is not None:
             dlse = self.dlse.read(lead, group.start, group.stop)
             delta = delta - defined_dlse(xp, dlse, lse)[..., 0]

@@ -1,13 +1,16 @@
 """The worker of the backward pass: it computes the contribution of a task's pairs to the gradients."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
-from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
+from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic, row_dots
 from cqs.backward.bias import BiasShape
+from cqs.backward.deltas import compiled_row_dots
 from cqs.backward.heads import Differentiate
 from cqs.backward.kernel import QueryRows
+from cqs.backward.numba import differentiate_compiled
 from cqs.backward.per_head import differentiate_per_head
 from cqs.backward.source import GradientSource
 from cqs.backward.task_sums import TaskSums
@@ -125,9 +128,11 @@ class GradientWorker:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""
         return for_one_task(self, task, source=self.source.for_task(task))
 
-    def rows_of(self, task: Task, bundle: Bundle) -> QueryRows:
+    def rows_of(self, task: Task, bundle: Bundle, threads: int = 1) -> QueryRows:
         """Read the rows of all strips of a bundle."""
-        return _joined([self.source.rows(strip.query, task.heads) for strip in bundle.strips])
+        is_compiled = self.differentiate is differentiate_compiled and not (self.scores and self.scores.score_mod)
+        dots: Callable[..., Array] = partial(compiled_row_dots, threads=threads) if is_compiled else row_dots
+        return _joined([self.source.rows(strip.query, task.heads, dots) for strip in bundle.strips])
 
     def _add(
         self, task: Task, bundle: Bundle, chunks: list[KeyChunk], scores: Scores | None, sums: TaskSums, threads: int,
@@ -136,7 +141,7 @@ class GradientWorker:
         """Add the contribution of a bundle to the sums of its task."""
         of_keys, of_bias = [sums.keys[group] for group in bundle.keys], sums.next_of_bias(bundle, chunks[0].k)
         region = Region.of(bundle, self.problem, scores)
-        rows = self.rows_of(task, bundle)
+        rows = self.rows_of(task, bundle, threads)
         with kernel_events(emit, task, bundle, rows.q.shape[:-2]):
             dq = differentiate_per_head(
                 self.differentiate, rows, chunks, of_keys, scale=self.problem.scale, region=region, threads=threads,

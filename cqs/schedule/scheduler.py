@@ -40,6 +40,7 @@ _FEW_WRITES = 2  # of a chunk of the output, as if one cut goes through each
 _MANY_TASKS = 31  # number of tasks if each must be a small part of the work
 _LONG_FLOPS = 10**13  # about a minute of work for a few CPUs
 _TASK_FLOPS, _GPU_TASK_FLOPS = 500_000_000, 10**12  # least work of a task, a few milliseconds
+_CALL_FLOPS = 40_000_000  # work that takes as long as the Python of a kernel call
 _UNITS_A_CPU = 4  # least number of blocks of rows per CPU, to balance the load
 _LEAST_GROUP = 256  # tokens; with smaller groups the overhead of a kernel call exceeds its computation
 
@@ -78,7 +79,12 @@ def _workers_of_few_parts(problem: AttentionProblem, setting: Setting) -> int:
     """Return the number of tasks that all threads need if only a few can share each, as in gradients of few heads."""
     parts = setting.call_parts or setting.threads
     n_teams = min(setting.threads // parts, _most_workers(problem))
-    return max(min(n_teams, problem.most_flops // (_TASK_FLOPS * parts)), 1) if n_teams > 1 else 1
+    if n_teams <= 1:
+        return 1
+    flops = problem.most_flops // parts
+    if problem.n_queries == problem.n_keys:  # the Python of W^1.5 kernel calls should take no longer than one task
+        n_teams = min(n_teams, int((flops / _CALL_FLOPS) ** (1 / 2.5)))
+    return max(min(n_teams, flops // _TASK_FLOPS), 1)
 
 
 def _most_workers(problem: AttentionProblem) -> int:

@@ -122,7 +122,7 @@ def plan_without_budget(
         return plan
     q = like_of(inputs["q"])  # on a GPU, tasks with few queries have room for more heads
     if scheduler.is_free and (len(plan) > 1 or not alone.is_lean_alone or is_on_gpu(q)):
-        plan, local = _local_plan(problem, scheduler, inputs) or (plan, None)
+        plan, local = _local_plan(problem, scheduler, inputs, len(plan)) or (plan, None)
     chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
     if scheduler.is_free and local is None and chosen.copied_bytes > SMALL_BYTES:
         plan = _with_fewer_heads(plan, chosen, inputs)
@@ -179,9 +179,12 @@ def _with_chunks(setting: Setting, inputs: Mapping[str, Input]) -> Setting:
 
 
 def _local_plan(
-    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
+    problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input], n_usual: int
 ) -> tuple[Plan, LocalCut] | None:
-    """Return a plan of groups of queries, if its tasks hold little and keep all threads busy."""
+    """Return a plan of groups of queries, if its tasks hold little and keep all threads busy.
+
+    If the usual plan has several tasks, `n_usual`, as many are enough: they leave less to add than a quorum set.
+    """
     setting = scheduler.setting
     n_heads = problem.n_batch_heads if problem.mask.is_shared and not setting.changes_scores else 1  # of a kernel call
     for_a_call = _CALL_NUMBERS // max(n_heads * (problem.width + problem.value_width), 1)
@@ -192,7 +195,7 @@ def _local_plan(
     if setting.in_flight == setting.threads:
         setting = replace(setting, in_flight=tasks_in_flight(problem, local.n_tasks, local.sizes, Grain(), setting))
     plan = local.plan(Grain(), setting)
-    if len(plan) < _LEAST_TURNS * plan.setting.in_flight:
+    if len(plan) < _LEAST_TURNS * plan.setting.in_flight and not 1 < n_usual <= len(plan):
         return None
     if local.slowdown(plan.setting.in_flight) <= _MOST_SLOWDOWN:
         return plan, local

@@ -13,6 +13,7 @@ from numba import boolean, int32, int64, types, uint32, void
 from cqs.kernels.numba.scores import Change
 from cqs.schedule.block_sizes import LONGEST_VECTOR, MOST_NUMBA_KEYS, PANEL, TILE_KEYS
 
+from . import deltas
 from .backward_bias import BiasSums
 from .backward_keys import KeySums, finish_keys, is_finite, open_keys, write_row
 from .backward_tiles import PANEL_TYPE, BackwardPanel, add_pairs
@@ -45,7 +46,7 @@ from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
 from .tiles import FOLD_KEYS, fill, fold, is_skipped
 from .vectors import VECTOR_BYTES, load, spread, store
 
-__all__ = ["differentiate", "padded", "room_sizes"]
+__all__ = ["deltas", "differentiate", "padded", "room_sizes"]
 
 _ZERO, _ONE, _INFINITE = as_real(0), as_real(1), as_real(np.inf)
 _LOWER = as_real(2.0**-LIFT)
