@@ -34,6 +34,8 @@ def for_forward_pass(plan: Plan, like: Array) -> Plan:
     if budget is None:
         room = free_bytes_beside(like) // (_ROOM * DTYPES[p.accumulator_dtype].itemsize)
         fitting = [size for size in larger if n_heads * numbers(size) <= room]
+    elif plan.setting.changes_scores and not plan.setting.only_caps_and_biases:
+        fitting = []  # a `score_mod` may need the rest of the budget, for more blocks than are projected
     else:
         fitting = [size for size in larger if _with_blocks(plan, size).projected_bytes <= budget]
     return _with_blocks(plan, max(fitting, key=numbers, default=usual))

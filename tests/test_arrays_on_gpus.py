@@ -128,6 +128,7 @@ def test_tensors_are_computed_in_the_stream_of_the_calling_thread(on_gpu: Any) -
         (1, 20_000, 1024, {}, (1, 20_000)),
         (2048, 2048, 1024, {"is_causal": True}, (2048, 2048)),
         (2048, 2048, 200, {}, (1024, 2048)),
+        (2048, 2048, 1024, {"memory": "1 GiB", "score_mod": lambda s, *_: -s}, (512, 1024)),
         (2048, 2048, 1024, {"memory": "20 MiB"}, (512, 1024)),
         (2048, 2048, 1024, {"memory": "1 GiB"}, (2048, 2048)),
         (2048, 2048, 1024, {"mask": cqs.masks.SlidingWindow(9)}, (512, 521)),

@@ -122,6 +122,12 @@ def test_parameters_without_a_graph_are_computed_by_cupy(cupy: ModuleType, taken
     assert_exact(on_host(out), *given)
 
 
+def test_a_backend_that_is_ignored_does_not_interrupt_a_graph() -> None:
+    given = arrays()
+    attend = torch.compile(lambda *x: cqs.autograd.attention(*x, backend="cupy"), fullgraph=True, backend="eager")
+    assert_exact(attend(*map(torch.from_numpy, given)), *given)
+
+
 def test_an_unknown_backend_replaces_nothing() -> None:
     before = torch.nn.functional.scaled_dot_product_attention
     with pytest.raises(BackendError, match="`backend` must be 'cupy' or None"):

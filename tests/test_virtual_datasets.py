@@ -72,7 +72,7 @@ def test_a_source_is_found_through_a_third_file(path: str) -> None:
 def test_a_missing_source_is_refused_until_a_prefix_leads_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     with h5py.File("all.h5", "w") as file:
         k = view_of("k.h5", file)
-        with pytest.raises(SourceError, match=r"got no k in k\.h5"):
+        with pytest.raises(SourceError, match=r"got no k\.h5.k,"):
             cqs.attention(X, k, X)
         monkeypatch.setenv("HDF5_VDS_PREFIX", "data")
         assert_exact(cqs.attention(X, k, X), X, X, X)
@@ -95,7 +95,13 @@ def test_a_worker_in_another_directory_does_not_read_zeros(monkeypatch: pytest.M
         pickle.loads(sent).read(None, 0, 8)
 
 
-def test_the_directory_may_change_after_a_file_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
-    with h5py.File("data/all.h5", "w") as file:
-        monkeypatch.chdir("..")
-        assert_exact(cqs.attention(X, view_of("k.h5", file), X), X, X, X)
+@pytest.mark.parametrize("has_namesake", [False, True])
+def test_the_directory_may_change_after_a_file_is_opened(monkeypatch: pytest.MonkeyPatch, has_namesake: bool) -> None:
+    with h5py.File("data/all.h5", "w") as file, h5py.File("data/k.h5", "r+") as source:
+        monkeypatch.chdir("data")
+        if has_namesake:
+            Path("data").mkdir()
+            Path("data/all.h5").touch()
+        assert_exact(cqs.attention(X, k := view_of("k.h5", file), X), X, X, X)
+        with pytest.raises(OptionError, match="must not be an input: `k`"):
+            cqs.attention(X, k, X, out=source["k"])

@@ -129,7 +129,7 @@ def attention(
     Gradients are computed by `cqs.attention_backward`; see there for their cost. Without a `score_mod`, forward mode,
     second derivatives and the transforms of `torch.func` work too, in O(T) memory; `vmap` makes one call for each
     entry. Forward mode cannot be applied twice. `torch.compile` and `torch.export` get an operator, which has only
-    gradients, except with an `engine`, a `backend`, a `score_mod`, or a mask of NumPy arrays or functions.
+    gradients, except with CuPy, an `engine`, a `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
     log-sum-exp of the dropped keys, and computes 16-bit tensors in float32.

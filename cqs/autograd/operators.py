@@ -171,7 +171,9 @@ def attend(
         isinstance(x, (torch.Tensor, type(None))) and not is_causal_bias(x) for x in (mask, bias, sink_logits)
     )
     are_tensors &= not any(map(is_distributed, (q, k, v, mask, bias, sink_logits)))
-    if not (is_known and backend is None and engine is None and score_mod is None and are_tensors):
+    if not (is_known and engine is None and score_mod is None and are_tensors):
+        return None
+    if backend is not None and not _is_ignored(backend, dropout_p, q, k, v, bias, sink_logits):
         return None
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
         return None  # `torch.func` cannot differentiate such operators
@@ -181,6 +183,12 @@ def attend(
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
     out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _is_ignored(backend: Any, dropout_p: float, q: Array, *others: Array | None) -> bool:
+    """Whether a backend is valid, but would not compute this call."""
+    is_trained = torch.is_grad_enabled() and any(x is not None and x.requires_grad for x in (q, *others))
+    return backend == "cupy" and bool(is_trained or dropout_p or not q.is_cuda)
 
 
 def _is_valid(dropout_p: Any, seed: Any) -> bool:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator, Mapping
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from cqs.sources.lazy_arrays import sources_of
 from cqs.sources.npy import NpyInput
 from cqs.sources.slices import SliceInput
 from cqs.sources.source import Input
-from cqs.sources.virtual import datasets_behind
+from cqs.sources.virtual import Viewed, identity_of, viewed_datasets
 from cqs.sources.zarr_stores import directory_behind, is_zarr
 
 __all__ = ["is_in", "is_same_file", "refuse_shared", "shared_error", "zarr_arrays_of"]
@@ -39,10 +39,10 @@ def refuse_shared(out: Any, inputs: Mapping[str, Input], out_name: str = "out") 
     OptionError
         If an input is in the output. The message names the input.
     """
-    written = [out, *datasets_behind(out)]
+    written = [out, *viewed_datasets(out)]
     places = [Path(out)] if isinstance(out, (str, os.PathLike)) else [p for x in written for p in _places_of(x)]
     for name, x in inputs.items():
-        for array in _arrays_of(x):
+        for array in _arrays_of(x, in_files=bool(places)):
             if _mapped(out) is not None and isinstance(array, np.ndarray):  # separate parts of a file are fine
                 is_shared = _share_bytes(out, array)
             else:
@@ -64,14 +64,14 @@ def zarr_arrays_of(x: Input) -> list[Any]:
     return list(filter(is_zarr, (array, *sources_of(array))))
 
 
-def _arrays_of(x: Input) -> Iterator[Any]:
-    """Yield what an input is read from, at any depth. Of an array that it wraps, that is the first token."""
+def _arrays_of(x: Input, *, in_files: bool) -> Iterator[Any]:
+    """Yield what an input is read from; with `in_files` also sources of views, and a token of a map that it wraps."""
     array = dataset_of(getattr(x, "array", x))
-    for source in (array, *sources_of(array)):
-        yield source
-        yield from datasets_behind(source)
-    if isinstance(x, SliceInput) and (first := x.first) is not None:
-        yield first
+    yield from (array, *(sources := sources_of(array)))
+    if in_files and isinstance(x, SliceInput):
+        yield from chain(x.viewed, *map(viewed_datasets, sources))
+        if getattr(array, "_in_memory", True) and (first := x.first) is not None:  # else xarray computes a whole chunk
+            yield first
 
 
 def _places_of(array: Any) -> list[Path]:
@@ -79,7 +79,7 @@ def _places_of(array: Any) -> list[Path]:
 
     For h5py, it is the path of the file joined with the name of the dataset.
     """
-    if isinstance(array, NpyInput):
+    if isinstance(array, NpyInput | Viewed):
         return [Path(array.place)]
     if (place := file_of(array)) is not None:
         return [Path(place[0], place[1].lstrip("/"))]
@@ -94,8 +94,8 @@ def _is_same(out: Any, array: Any) -> bool:
     """Whether two objects are the same array, or stand for the same array in a store or in an HDF5 file."""
     if out is array:
         return True
-    if file_of(out) is not None and file_of(array) is not None:
-        return bool(out == array)  # h5py also compares datasets with several names
+    if (identity := identity_of(out)) is not None:
+        return identity == identity_of(array)
     places = [str(getattr(x, "store_path", "")) for x in (out, array)]  # Zarr's, with the address of the store
     return bool(places[0]) and places[0] == places[1]
 

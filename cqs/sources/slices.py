@@ -20,7 +20,7 @@ from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, absolute, chunk_shape, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
-from cqs.sources.virtual import refuse_gaps
+from cqs.sources.virtual import Viewed, refuse_gaps, viewed_datasets
 from cqs.sources.zarr_stores import is_zarr
 from cqs.types import HeadIndex
 
@@ -70,6 +70,8 @@ class SliceInput(OnDisk):
         Object with a `shape` `(*B, heads, tokens, width)`, a `dtype`, and `__getitem__` for integers and slices.
     name : str
         Name of the input in error messages.
+    viewed : tuple of Viewed
+        Its sources, if it is a virtual dataset.
 
     Notes
     -----
@@ -82,6 +84,7 @@ class SliceInput(OnDisk):
     _stamp: Stamp | None = None
     _stores: Stores | None = None
     _is_sent: bool = False
+    viewed: tuple[Viewed, ...] = field(default=(), kw_only=True, repr=False)
 
     is_staged: bool = field(default=True, init=False)
 
@@ -98,8 +101,9 @@ class SliceInput(OnDisk):
         stores = Stores.of(sources, name)
         for source in (dataset_of(array), *(x for x in sources if stores is None or not is_zarr(x))):
             refuse_unfinished(source, name)
-            refuse_gaps(source, name)
-        return cls(array, name, stamp_of(dataset_of(array)), stores)
+        viewed = tuple(viewed_datasets(dataset_of(array)))  # a lazy array may not need all of those inside it
+        refuse_gaps(viewed, name)
+        return cls(array, name, stamp_of(dataset_of(array)), stores, viewed=viewed)
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -223,7 +227,7 @@ class _Elsewhere:
         if self.stamp is not None and current[:2] != self.stamp[:2]:  # another machine may have a copy
             raise _changed(self.name, self.path, self.stamp.difference(current))
         if array.is_virtual and (place := (self.path, self.dataset, current)) not in _without_gaps:
-            refuse_gaps(array, self.name)  # this process may be in another directory, or on another machine
+            refuse_gaps([*viewed_datasets(array)], self.name)  # which may differ in this directory, or on this machine
             _without_gaps.append(place)
         return SliceInput(array if array.dtype == self.dtype else array.astype(self.dtype), self.name, current)
 

@@ -146,7 +146,7 @@ class ZarrOutput(OnDisk):
                 threads.share(some, lambda part, _: self._write_chunk(*part), len(some))
         finally:
             threads.shutdown()
-        if block.size and not self._witnesses:
+        if block.size and not (self._witnesses or self.array.filters):  # which may round numbers to the fill value
             largest = np.abs(row := block[(-1,) * (block.ndim - 1)]).argmax()
             if not self._is_fill(row[largest].astype(self.dtype)):
                 self._witnesses.append((*(axis[-1] for axis in bounds[:-1]), int(largest)))
