@@ -84,3 +84,10 @@ def test_the_numpy_kernel_keeps_large_blocks_rather_than_many_threads() -> None:
     plan = cqs.plan(*[(1, 16384, 64)] * 3, is_causal=True, kernel="numpy", memory="32 MiB", engine=MANY)
     assert plan.grain.block_bytes >= 1 << 20
     assert plan.setting.threads >= 4
+
+
+@pytest.mark.parametrize(("shape", "memory"), [((1, 32768, 128), "64 MiB"), ((1, 8192, 256), "32 MiB")])
+def test_tasks_of_the_numpy_kernel_have_rows_for_several_threads(shape: tuple[int, ...], memory: str) -> None:
+    plan = cqs.plan(shape, shape, shape, kernel="numpy", memory=memory, engine=LocalEngine(8))
+    assert plan.sizes.query_rows >= 1024
+    assert plan.setting.threads >= 4

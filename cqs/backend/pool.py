@@ -15,7 +15,7 @@ _NAME = "cqs-compute"
 
 
 class Pool:
-    """Threads that are started when first needed. Only the first `size` get work, which may be changed at any time."""
+    """Threads that are started when first needed. Only the first `size` are woken; that may be changed any time."""
 
     def __init__(self) -> None:
         self.size = 0

@@ -16,6 +16,7 @@ from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import HeadBlock, Plan, Task
+from cqs.schedule.teams import stages
 from cqs.scores import Relative, numbers_of
 from cqs.scores.score_mod_gradients import CapturedSums
 from cqs.types import Array
@@ -140,9 +141,12 @@ class GradientAdder:
             by_rows(partial(_copy, self._plan), gradient, x, threads=self._idle_after(task))
 
     def _idle_after(self, task: Task) -> int:
-        """Return the threads that can add the result of a task: its team, or all if no other task is left to begin."""
-        threads, in_flight = self._plan.setting.threads, self._plan.setting.in_flight
-        return threads if task.index >= len(self._plan) - in_flight else threads // in_flight
+        """Return the threads that can add the result of a task: all but the teams that may have later tasks."""
+        plan, setting, end = self._plan, self._plan.setting, 0
+        for n_tasks, at_once in stages(len(plan), setting.threads, setting.in_flight, setting.most_sharing):
+            if task.index < (end := end + n_tasks):
+                return setting.threads - setting.threads // at_once * (min(end - task.index, at_once) - 1)
+        raise AssertionError("the task is one of the plan")
 
 
 class _BiasAdder:

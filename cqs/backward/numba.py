@@ -181,7 +181,8 @@ class Call:
         Their Python runs on one thread at a time. Beyond the square root of the work, it takes longer than a unit.
         """
         most = max(isqrt(len(self.heads) * self.work_of_a_key_head // _PYTHON_WORK), 2 * _UNITS_A_THREAD)
-        return min(most // n_threads, _UNITS_A_THREAD) * n_threads or most
+        of_each = min(most // n_threads, _UNITS_A_THREAD)
+        return of_each * n_threads if of_each else most
 
     @property
     def work_of_a_key_head(self) -> int:

@@ -17,10 +17,12 @@ from cqs.errors import BudgetError
 from cqs.problem import AttentionProblem
 from cqs.quorum import difference_cover, singer_moduli
 from cqs.quorum.finite_field import prime_power
+from cqs.schedule.call_shape import CallShape
 from cqs.schedule.cost import Rates
 from cqs.schedule.gathered_reads import GatheredReads
 from cqs.schedule.head_choices import HeadChoice, head_choices
 from cqs.schedule.levels import LARGEST, Level, levels_for
+from cqs.schedule.numpy_scaling import efficiency
 from cqs.schedule.projection import Projection
 from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes, bounded_sizes
@@ -81,8 +83,19 @@ class Candidate(Projection):
 
     def seconds(self, flops: int) -> float:
         """Predict the run time on a typical machine, given the floating-point operations of the problem."""
-        rates = Rates.typical(self.setting)
-        return self._seconds(replace(rates, flops=rates.flops * self.speed), flops) + self._graph_seconds
+        rates, speed = Rates.typical(self.setting), self.speed
+        if self._shares_numpy and (call := CallShape.of(self.problem, self.grain, self.sizes)).is_shared:
+            speed *= self._efficiency(call)
+        return self._seconds(replace(rates, flops=rates.flops * speed), flops) + self._graph_seconds
+
+    def _efficiency(self, call: CallShape | None = None) -> float:
+        width = self.problem.width + self.problem.value_width
+        return efficiency(self.setting.threads, self.grain.block_bytes, width, call)
+
+    @property
+    def _shares_numpy(self) -> bool:
+        """Whether several threads share each call of the NumPy kernel."""
+        return self.setting.computing_kernel == "numpy" and self.setting.is_one_by_one and self.setting.threads > 1
 
     @property
     def _graph_seconds(self) -> float:
@@ -93,7 +106,8 @@ class Candidate(Projection):
 
     def least_seconds(self, flops: int) -> float:
         """Return a lower bound of `seconds` for any number of workers: the time to compute the products."""
-        return flops / (Rates.typical(self.setting).flops * self.speed)
+        of_threads = self._efficiency() if self._shares_numpy else 1
+        return flops / (Rates.typical(self.setting).flops * self.speed * of_threads)
 
     @property
     def n_tasks(self) -> int:

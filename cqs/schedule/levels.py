@@ -45,8 +45,6 @@ _DEVICE_LEVELS = (
     Level(1 << 20, 512, 512, 0.1),
     Level(64 << 10, 128, 128, 0.01),
 )
-# bytes of a block -> share of its time in which the NumPy kernel holds the GIL; low estimates
-_SERIAL = {2 << 20: 0.1, 1 << 20: 0.15, 512 << 10: 0.25, 256 << 10: 0.4, 64 << 10: 0.8}
 LARGEST = _LEVELS[0]
 _MANY_ROWS, _MOST_TIMES = 4096, 16  # from which longer steps are tried, and how much longer
 
@@ -54,17 +52,10 @@ _MANY_ROWS, _MOST_TIMES = 4096, 16  # from which longer steps are tried, and how
 def levels_for(problem: AttentionProblem, strategy: str, setting: Setting) -> list[Level]:
     """Return the levels to try, the fastest first. If streamed keys are scattered, longer steps are among them."""
     on_host = _COMPILED_LEVELS if setting.computing_kernel == "numba" else _LEVELS
-    levels: tuple[Level, ...] = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
-    if levels is _LEVELS and setting.has_own_threads and not setting.executor_workers:
-        levels = tuple(_on_threads(level, setting.n_cpus) for level in levels)
+    levels = _DEVICE_LEVELS if setting.devices or setting.is_for_gpu else on_host
     if strategy != "tiles" or not reads_scattered_keys(problem.mask, setting):
         return list(levels)
     return [longer for level in levels for longer in _with_longer_steps(level, problem)]
-
-
-def _on_threads(level: Level, n_threads: int) -> Level:
-    """Return a level of the NumPy kernel with the speed of each thread, by Amdahl's law. `_LEVELS` are those of two."""
-    return level._replace(speed=level.speed / (1 + _SERIAL[level.block_bytes] * max(n_threads - 2, 0)))
 
 
 def _with_longer_steps(level: Level, problem: AttentionProblem) -> list[Level]:

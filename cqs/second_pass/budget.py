@@ -195,7 +195,8 @@ def _local_plan(
     if setting.in_flight == setting.threads:
         setting = replace(setting, in_flight=tasks_in_flight(problem, local.n_tasks, local.sizes, Grain(), setting))
     plan = local.plan(Grain(), setting)
-    if len(plan) < _LEAST_TURNS * plan.setting.in_flight and not 1 < n_usual <= len(plan):
+    replaces_several = 1 < n_usual <= len(plan)
+    if len(plan) < _LEAST_TURNS * plan.setting.in_flight and not replaces_several:
         return None
     if local.slowdown(plan.setting.in_flight) <= _MOST_SLOWDOWN:
         return plan, local
