@@ -225,8 +225,6 @@ def test_larger_blocks_do_not_take_the_room_of_queries(kernel: str) -> None:
     problem = cqs.plan(*[(1, 262144, 64)] * 3).problem
     for mib in range(16, 42, 2):
         quorums, grid = (Scheduler(None, name, mib << 20, setting).plan(problem) for name in ("cqs", "tiles"))
-        if (kernel, mib) == ("numpy", 16):  # the W for equal blocks; the plan has smaller ones, to feed both threads
-            quorums = Scheduler(757, "cqs", mib << 20, setting).plan(problem)
         assert grid.traffic.moved <= 2 / 3 * quorums.traffic.moved, mib
 
 

@@ -85,7 +85,7 @@ class Candidate(Projection):
         """Predict the run time on a typical machine, given the floating-point operations of the problem."""
         rates, speed = Rates.typical(self.setting), self.speed
         if self._shares_numpy and (call := CallShape.of(self.problem, self.grain, self.sizes)).is_shared:
-            speed *= self._efficiency(call)
+            speed *= self._efficiency(None if self.setting.is_spilled else call)
         return self._seconds(replace(rates, flops=rates.flops * speed), flops) + self._graph_seconds
 
     def _efficiency(self, call: CallShape | None = None) -> float:
