@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from command_line import Run
 from test_sources_slices import Sliced
 
 import cqs
@@ -257,3 +258,36 @@ def test_mapped_files_that_are_too_long_are_refused(tmp_path: Path) -> None:
 def test_a_dataset_without_a_shape_is_refused(tmp_path: Path) -> None:
     with h5py.File(tmp_path / "x.h5", "w") as file, pytest.raises(CQSError, match="`k`"):
         cqs.attention(X, file.create_dataset("k", dtype="f4"), X)
+
+
+def test_an_unfinished_file_is_no_input(tmp_path: Path) -> None:
+    np.save(tmp_path / "x.npy", X)
+    path = (tmp_path / "x.npy").rename(tmp_path / "x.npy.unfinished")
+    with pytest.raises(SourceError, match="is the output of a run that has not ended"):
+        cqs.attention(X, X, path)
+    with pytest.raises(OptionError, match="be a finished output"):
+        read_array("--bias", str(path))
+
+
+def test_a_store_inside_a_lazy_array_that_is_moved_is_not_read_as_zeros(tmp_path: Path) -> None:
+    v = open_input("v", 2 * pytest.importorskip("dask.array").from_zarr(zarr.create_array(tmp_path / "v", data=X)))
+    assert np.array_equal(v.read(None, 0, 8), 2 * X)
+    (tmp_path / "v").rename(tmp_path / "elsewhere")
+    with pytest.raises(SourceError, match="was moved or removed"):
+        v.read(None, 0, 8)
+
+
+@pytest.mark.parametrize(("failing", "is_kept"), [("out.npy", True), ("lse.npy", False)])
+def test_an_old_lse_lasts_as_long_as_its_output(
+    cli: Run, qkv: Any, monkeypatch: pytest.MonkeyPatch, failing: str, is_kept: bool
+) -> None:
+    def write(self: NpyOutput, *rows: Any, write: Any = NpyOutput.write) -> None:
+        if self.path.name == failing:
+            raise OutputError("the disk fails")
+        write(self, *rows)
+
+    assert cli("run inputs.npz -o out.npy --lse lse.npy")[0] == 0
+    old = np.load("out.npy")
+    monkeypatch.setattr(NpyOutput, "write", write)
+    assert "the disk fails" in cli("run inputs.npz -o out.npy --lse lse.npy --causal --force")[2]
+    assert np.array_equal(np.load("out.npy"), old) == Path("lse.npy").exists() == is_kept

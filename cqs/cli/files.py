@@ -116,6 +116,7 @@ def input_of(path: str) -> FileInput:
 def read_array(option: str, path: str) -> npt.NDArray[Any]:
     """Return the .npy file that an option names, as a read-only memory map."""
     _refuse_missing(option, path)
+    refuse_unfinished(path)
     if os.path.isdir(path):
         raise OptionError.of(option, "be a .npy file", f"the directory {path}", "save the array by `np.save`")
     _refuse_archive(path)

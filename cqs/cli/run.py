@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 from time import perf_counter
@@ -223,10 +223,13 @@ def _trace_file(target: Path) -> Iterator[Callable[[Event], None]]:
 @contextmanager
 def _lse_file(plan: Plan, target: Path) -> Iterator[Callable[[npt.NDArray[Any]], None]]:
     """Yield a function that writes the log-sum-exp. The file has its final name only once it is complete."""
-    p = plan.problem
+    p, is_replaced = plan.problem, target.exists()
     output = NpyOutput.create(target, p.lse_shape, np.dtype(p.accumulator_dtype))
 
     def write(lse: npt.NDArray[Any]) -> None:
+        if is_replaced:
+            with suppress(OSError):  # renaming then fails, too, and says why
+                target.unlink()  # its output is gone; if writing fails, it must not pass for that of the new one
         output.write(None, 0, p.n_heads, lse)
         output.finish()
 

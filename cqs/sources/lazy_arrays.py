@@ -13,7 +13,16 @@ from typing import Any, Self
 import numpy as np
 
 from cqs.errors import OptionError, SourceError
-from cqs.sources.zarr_stores import current_of, is_outdated, is_zarr, refuse_absent, refuse_incomplete, to_send
+from cqs.sources.files import changed_error
+from cqs.sources.zarr_stores import (
+    current_of,
+    directory_of,
+    is_outdated,
+    is_zarr,
+    refuse_absent,
+    refuse_incomplete,
+    to_send,
+)
 
 __all__ = ["Stores", "refuse_lazy_output", "sources_of", "without_pool"]
 
@@ -110,6 +119,12 @@ class Stores:
         """Return what another process has to check. Raise a `SourceError` if none can read them, see `to_send`."""
         relative = [x for x in self.arrays if to_send(x, name) is not x]
         return replace(self, directory=self.directory or os.getcwd()) if relative else self
+
+    def refuse_moved(self, name: str) -> None:
+        """Raise a `SourceError` if the local directory of an array is gone. Call this after reading."""
+        for directory in filter(None, map(directory_of, self.found)):
+            if not directory.is_dir():
+                raise changed_error(f"`{name}`", f"{directory} was moved or removed")
 
     def check_elsewhere(self, name: str) -> None:
         """Raise a `SourceError` unless this process, which they were sent to, reads the same arrays."""

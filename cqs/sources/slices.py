@@ -154,6 +154,8 @@ class SliceInput(OnDisk):
             reason = str(error) or type(error).__name__
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check it") from error
         self._check(rows, index, start, stop)
+        if self._stores is not None:
+            self._stores.refuse_moved(self.name)
         if np.ma.is_masked(block):
             remedy = "fill them, and hide them by a `mask`"
             raise SourceError(f"`{self.name}` has missing values among tokens {start}..{stop - 1}; {remedy}")
