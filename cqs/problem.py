@@ -16,7 +16,7 @@ from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.algebra import operands_of, outline_of
 from cqs.masks.conversion import as_mask
 from cqs.masks.global_queries import with_global_keys
-from cqs.masks.samples import check_subclasses
+from cqs.masks.samples import check_overrides, check_subclasses
 from cqs.types import Array, DType
 from cqs.units import shortened
 
@@ -112,6 +112,8 @@ class AttentionProblem:
         dtypes = {name: dtype_name(array) for name, array in arrays.items()}
         _check_dtypes(dtypes)
         (*batch, H, T, D), (*_, G, S, _), (*_, E) = shapes.values()
+        given = _checked_mask(mask, is_causal)
+        check_overrides(given, (*batch, H), T, S)
         problem = cls(
             batch=tuple(batch),
             n_heads=H,
@@ -122,7 +124,7 @@ class AttentionProblem:
             value_width=E,
             dtype=dtypes["q"],
             scale=_checked_scale(scale, D),
-            mask=with_global_keys(_checked_mask(mask, is_causal).bind(tuple(batch), H, T, S)),
+            mask=with_global_keys(given.bind(tuple(batch), H, T, S)),
         )
         check_subclasses(problem.mask, (*batch, H), T, S)
         return problem

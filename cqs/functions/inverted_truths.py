@@ -6,14 +6,14 @@ from typing import Any
 __all__ = ["inverts_truths"]
 
 
-def inverts_truths(function: Callable[[int], object]) -> bool:
-    """Whether a function of a whole number does so when it is called with 0. Its errors are ignored.
+def inverts_truths(function: Callable[..., object], *numbers: int) -> bool:
+    """Whether a function does so when it is called with these numbers. Its errors are ignored.
 
-    >>> inverts_truths(lambda h: ~(2 * h < 1)), inverts_truths(lambda h: ~h)
+    >>> inverts_truths(lambda h: ~(2 * h < 1), 0), inverts_truths(lambda h: ~h, 0)
     (True, False)
     """
     try:
-        function(_Number(0))
+        function(*map(_Number, numbers))
     except Exception as error:
         return isinstance(error, _InvertedError)
     return False

@@ -4,6 +4,7 @@
 Only the function's arguments are watched, and what is computed from them; not what it looks up in arrays of its own.
 """
 
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -19,7 +20,7 @@ def loses_comparison(function: Callable[..., Any], arguments: Iterable[Any]) -> 
 
 
 def mixes_libraries(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
-    """Whether a function computes any truth values from an array and a tensor, which may be wrong."""
+    """Whether a function computes anything from an array and a tensor, which may be wrong."""
     return _raises(_Unmixed, function, arguments)
 
 
@@ -55,9 +56,10 @@ class _Watched(np.ndarray[Any, Any]):
         """Compute with plain arrays."""
         options.pop("out", None)  # `x &= y` then makes a new array
         plain = (x.detach().numpy() if is_torch_array(x) else x for x in operands)
-        return self.of(
-            getattr(ufunc, method)(*(np.asarray(x) if isinstance(x, _Watched) else x for x in plain), **options)
-        )
+        result = getattr(ufunc, method)(*(np.asarray(x) if isinstance(x, _Watched) else x for x in plain), **options)
+        if any(map(is_torch_array, operands)) and result.dtype != bool:  # as `tensor + array` is a tensor
+            return sys.modules["torch"].as_tensor(result)
+        return self.of(result)
 
     def __array_function__(self, func: Any, types: Any, args: Any, kwargs: Any) -> Any:
         """Call a function such as `np.where`."""
@@ -65,11 +67,10 @@ class _Watched(np.ndarray[Any, Any]):
 
 
 class _Unmixed(_Watched):
-    """An array that notices all truth values that it computes with a tensor."""
+    """An array that notices all that it computes with a tensor."""
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *operands: Any, **options: Any) -> Any:
         """Compute with plain arrays."""
-        result = super().__array_ufunc__(ufunc, method, *operands, **options)
-        if any(map(is_torch_array, operands)) and result.dtype == bool:
+        if any(map(is_torch_array, operands)):
             raise _MixedError
-        return result
+        return super().__array_ufunc__(ufunc, method, *operands, **options)

@@ -21,7 +21,7 @@ from cqs.functions.inverted_truths import inverts_truths
 from cqs.functions.mixed_libraries import loses_comparison, mixes_libraries
 from cqs.types import Booleans, Integers
 
-__all__ = ["checked_calling", "needed_calling", "refusing_sharded", "some_tokens"]
+__all__ = ["checked_calling", "needed_calling", "other_heads", "refusing_sharded", "some_tokens"]
 
 # (calling, b, h, queries, keys) -> answers; see `checked_calling`
 Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
@@ -38,32 +38,44 @@ def needed_calling(
     arguments: Sequence[Any],
     is_right: Callable[[Any], bool],
     least: Calling = Calling.ARRAYS,
+    others: Sequence[Sequence[Any]] = (),
 ) -> Calling:
     """Return the first way, from `least` on, in which a function can be called.
 
     It is called until a result is right. If none is, the answer is `least`, and its error is raised when it is used.
     A function that would compare arrays with tensors gets tensors. If it fails with them, and has `array != tensor`,
-    an `OptionError` is raised.
+    an `OptionError` is raised. That is also looked for with `others`: the arguments of `other_heads`.
     """
     if least is Calling.ARRAYS and _is_for_jax(function, arguments, is_right):
         return Calling.FEW_SHAPES
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
-        is_mixing = least is Calling.ARRAYS and mixes_libraries(function, arguments)
-        for calling in (Calling.TENSORS if is_mixing else least).and_later():
+        mixed = [x for x in (arguments, *others) if least is Calling.ARRAYS and mixes_libraries(function, x)]
+        for calling in (Calling.TENSORS if mixed else least).and_later():
             try:
                 answer = calling.answer(function, arguments)
-                if is_right(answer) and (is_torch_array(answer) or not is_mixing):
+                of_mixed = (answer if x is arguments else calling.answer(function, x) for x in mixed[:1])
+                if is_right(answer) and all(map(is_torch_array, of_mixed)):
                     return calling
             except Exception as error:
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     break
-        is_wrong = is_mixing and loses_comparison(function, arguments)
+        is_wrong = any(loses_comparison(function, x) for x in mixed)
     if is_wrong:
         rule, got = "use either NumPy or PyTorch", "a function with `array != tensor`, which is always True"
         raise OptionError.of(name, rule, got, "convert what it uses, by `torch.as_tensor(x)` or `x.numpy()`")
     return least
+
+
+def other_heads(n_entries: int, n_heads: int) -> list[tuple[int, int]]:
+    """Return pairs (b, h) at which a function may take another branch than at (0, 0): the second and the last.
+
+    >>> other_heads(1, 8), other_heads(1, 1)
+    ([(0, 1), (0, 7)], [])
+    """
+    b, h = max(n_entries - 1, 0), max(n_heads - 1, 0)
+    return sorted({(min(b, 1), min(h, 1)), (b, h)} - {(0, 0)})
 
 
 def _is_for_jax(function: Callable[..., Any], arguments: Sequence[Any], is_right: Callable[[Any], bool]) -> bool:
@@ -202,7 +214,8 @@ def _check(
     n_entries, n_heads = sizes[:2]
     queries, keys = map(tokens_of, sizes[2:])
     first = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
-    if calling.gives_ints and inverts_truths(lambda zero: answers(calling, zero, zero, *first)):
+    heads = [(0, 0), *other_heads(n_entries, n_heads)] if calling.gives_ints else []
+    if any(inverts_truths(lambda b, h: answers(calling, b, h, *first), *head) for head in heads):
         rule = "not use `~` on comparisons of `b` or `h`, which are whole numbers"
         raise OptionError.of(name, rule, "`~` of a bool, which is -1 or -2", "write `h != 0` for `~(h == 0)`")
     last = n_entries - 1, n_heads - 1

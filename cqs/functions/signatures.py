@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from cqs.errors import CQSError, OptionError
@@ -18,7 +18,7 @@ def described(function: Callable[..., Any]) -> str:
     >>> described(lambda q_idx, k_idx: True)
     '<lambda>(q_idx, k_idx)'
     """
-    return f"{getattr(function, '__name__', repr(function))}{inspect.signature(function)}"
+    return f"{getattr(function, '__name__', repr(function))}{_signature(function)}"
 
 
 @contextmanager
@@ -54,7 +54,7 @@ def takes(function: Callable[..., Any], n: int) -> bool:
     (True, False, True)
     """
     try:
-        signature = inspect.signature(function)
+        signature = _signature(function)
     except (TypeError, ValueError):  # true of many functions written in C
         return True
     try:
@@ -62,3 +62,12 @@ def takes(function: Callable[..., Any], n: int) -> bool:
     except TypeError:
         return False
     return True
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's own signature; that of the function that it wraps only if it takes `*args`, or has none."""
+    with suppress(ValueError):
+        own = inspect.signature(function, follow_wrapped=False)
+        if all(x.kind is not x.VAR_POSITIONAL for x in own.parameters.values()):
+            return own
+    return inspect.signature(function)

@@ -13,7 +13,7 @@ from array_api_compat import is_torch_array
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
 from cqs.errors import OptionError, ShapeError
 from cqs.functions.calling import Calling
-from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded
+from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
@@ -225,14 +225,15 @@ class Predicate(PerHeadMask):
             gpus.append(seen.device if getattr(seen, "is_cuda", False) else None)
             return "bool" in dtypes[-1]
 
-        calling = needed_calling("mask", self.function, sample, is_right)
+        uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
+        lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
+        others = [(*head, *sample[2:]) for head in other_heads(math.prod(lead[:-1]), lead[-1])]
+        calling = needed_calling("mask", self.function, sample, is_right, others=others)
         # a GPU takes a single token number from the host, but not a block of them
         device = gpus[-1] if calling.is_by_pair else None
         if device is not None:
             on_device = 0, 0, *_copies(sample[2:], device)
             calling = needed_calling("mask", self.function, on_device, is_right, Calling.TENSORS)
-        uses_b, uses_h = (uses_argument(self.function, position) for position in (0, 1))
-        lead = (*(n if uses_b else 1 for n in batch), n_heads if uses_h else 1)
 
         def answers(calling: Calling, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
             return _Rule(self.function, b, h, calling, device).visible(q_idx, k_idx)

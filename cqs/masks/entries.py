@@ -50,6 +50,8 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
     """
     if isinstance(values, int):  # also one that `torch.compile` does not know yet
         return None
+    if hasattr(values, "to_numpy") and not hasattr(values, "tolist"):  # a data frame would yield its columns' names
+        values = values.to_numpy()
     if hasattr(values, "__dlpack__") and not hasattr(values, "tolist"):  # the standard has no way to iterate
         values = np.from_dlpack(values)
     if hasattr(values, "tolist"):  # arrays of most libraries
@@ -109,7 +111,8 @@ def most(values: Entries) -> int:
 def check_broadcast(name: str, values: Entries, batch: tuple[int, ...]) -> None:
     """Raise a `ShapeError` if the values do not broadcast to the batch dimensions."""
     shape = shape_of(values)
-    if not broadcasts(shape, batch):
+    is_empty = 0 in shape and 0 in batch  # nested tuples have lost the axes after a 0
+    if not broadcasts(shape, batch) and not is_empty:
         rule = f"broadcast to the batch dimensions, *B = {batch}"
         raise ShapeError.of(name, rule, f"shape {shape}", "give one for all, or one for each batch entry")
 

@@ -15,7 +15,7 @@ from cqs.masks.mask import Mask
 from cqs.masks.runs import merged
 from cqs.types import Integers
 
-__all__ = ["check_subclasses", "parts_of_caller", "sample_of", "some_heads", "some_pairs"]
+__all__ = ["check_overrides", "check_subclasses", "parts_of_caller", "sample_of", "some_heads", "some_pairs"]
 
 _MOST_HEADS = 8
 _MOST_EDGES, _NEAR = 4, 16  # edges of a query that are tried, and keys on each side of them
@@ -25,9 +25,29 @@ _PAIRS_AT_ONCE = 2048  # so few that PyTorch uses one thread: their number may c
 
 def parts_of_caller(mask: object) -> list[Mask]:
     """Return the parts of a mask that run the caller's code, which may change: each `Predicate`, and other classes."""
-    if isinstance(mask, Predicate) or (isinstance(mask, Mask) and not type(mask).__module__.startswith("cqs.")):
-        return [mask]
-    return [part for operand in operands_of(mask) for part in parts_of_caller(operand)]
+    found, pending = [], [mask]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, Mask) and (isinstance(part, Predicate) or _is_of_caller(type(part))):
+            found.append(part)
+        else:
+            pending += operands_of(part)[::-1]
+    return found
+
+
+def _is_of_caller(code: object) -> bool:
+    return not code.__module__.startswith("cqs.")
+
+
+def check_overrides(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> None:
+    """Raise an `OptionError` if an inherited `bind` or `at` would drop the `visible` of a class of the caller."""
+    for part in parts_of_caller(mask) if prod((*heads, n_queries, n_keys)) else ():
+        overridden = [name for name in ("visible", "bind", "at") if _is_of_caller(getattr(type(part), name))]
+        if overridden == ["visible"]:
+            bound = part.bind(heads[:-1], heads[-1], n_queries, n_keys)
+            if not parts_of_caller(bound.at((0,) * len(heads))):
+                got = f"{type(part).__name__}, whose base class does not call it"
+                raise OptionError.of("mask", "not override only `visible`", got, "write `mask & Predicate(f)`")
 
 
 def check_subclasses(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> None:

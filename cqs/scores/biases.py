@@ -63,7 +63,7 @@ class ALiBi:
             got = "a tensor that requires one, or is transformed"
             raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
         try:
-            if isinstance(slopes, (str, Mapping, Set)):
+            if isinstance(slopes, (str, Mapping, Set)) or hasattr(slopes, "columns"):  # whose names it would yield
                 raise TypeError
             # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
             is_array = not isinstance(slopes, (list, tuple)) and is_of_jax(slopes)

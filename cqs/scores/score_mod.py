@@ -15,7 +15,7 @@ from array_api_compat import is_cupy_array
 from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_host
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
-from cqs.functions.probing import checked_calling, needed_calling, refusing_sharded, some_tokens
+from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
@@ -90,9 +90,11 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         return np.asarray(on_host(of_head(called(calling), b, h, *made_up(like, problem, q_idx, k_idx))))
 
     scores, *tokens = made_up(like, problem)
-    arguments = scores, 0, 0, *tokens
+    uses_entry, uses_head = _uses_entry_and_head(score_mod)
+    n_entries, n_heads = prod(problem.batch) if uses_entry else 1, problem.n_heads if uses_head else 1
+    arguments, *others = ((scores, *head, *tokens) for head in [(0, 0), *other_heads(n_entries, n_heads)])
     least = Calling.TENSORS if of_tensors or is_tensor(like) else Calling.ARRAYS
-    calling = needed_calling("score_mod", score_mod, arguments, lambda new: np.shape(new) == (1, 1), least)
+    calling = needed_calling("score_mod", score_mod, arguments, lambda new: np.shape(new) == (1, 1), least, others)
     try:
         new = calling.answer(score_mod, arguments)
         of_head(called(calling), 0, 0, scores, *tokens)
@@ -107,8 +109,6 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     returns_tensors = is_tensor(like if calling.gives_tensors else new)
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
-    uses_entry, uses_head = _uses_entry_and_head(score_mod)
-    n_entries, n_heads = prod(problem.batch) if uses_entry else 1, problem.n_heads if uses_head else 1
     sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
     kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors, "needs_gaps": True}
     return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))

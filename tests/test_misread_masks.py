@@ -1,0 +1,77 @@
+"""Masks and functions that Python, NumPy or pandas would silently take for others are read as meant, or refused."""
+
+import pickle
+from functools import reduce, wraps
+from operator import or_
+from typing import Any
+
+import numpy as np
+import pytest
+
+import cqs
+from cqs.errors import OptionError
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate, Random, Ranges
+from cqs.scores import ALiBi
+from cqs.testing import assert_exact
+
+QKV = np.random.default_rng(0).standard_normal((3, 2, 3, 40, 8), np.float32)
+ENTRIES, HEADS, QUERIES, KEYS = np.ogrid[:2, :3, :40, :40]
+
+
+def test_the_sum_of_a_tensor_and_tokens_may_be_compared_with_tokens() -> None:
+    offsets, differs = pytest.importorskip("torch").tensor([0, 3]), KEYS != 3 * ENTRIES + QUERIES
+    out = cqs.attention(*QKV, mask=Predicate(lambda b, h, i, j: j != offsets[b] + i))
+    assert_exact(out, *QKV, mask=differs)
+    out = cqs.attention(*QKV, score_mod=lambda score, b, h, i, j: score - 5.0 * (j != offsets[b] + i))
+    assert_exact(out, *QKV, bias=np.float32(-5) * differs)
+    with pytest.raises(OptionError, match="must use either NumPy or PyTorch"):
+        cqs.attention(*QKV, mask=Predicate(lambda b, h, i, j: j.astype(int) != offsets[b] + i))
+
+
+@pytest.mark.parametrize("head", [1, 2])
+def test_a_function_may_use_tensors_only_in_a_later_head(head: int) -> None:
+    halves = pytest.importorskip("torch").arange(40) // 2
+    out = cqs.attention(*QKV, mask=Predicate(lambda b, h, i, j: j != halves[i] if h == head else j <= i))
+    assert_exact(out, *QKV, mask=np.where(head == HEADS, KEYS != QUERIES // 2, KEYS <= QUERIES))
+
+
+def test_a_wrapper_counts_by_its_own_parameters() -> None:
+    def causal(i: Any, j: Any) -> Any:
+        return j <= i
+
+    adapted = Predicate(wraps(causal)(lambda b, h, i, j: causal(i, j)))
+    assert_exact(cqs.attention(*QKV, mask=adapted), *QKV, is_causal=True)
+    with pytest.raises(OptionError, match=r"got causal\(i"):
+        Predicate(wraps(causal)(lambda *tokens: causal(*tokens)))
+
+
+def test_a_data_frame_is_not_taken_for_the_names_of_its_columns() -> None:
+    pd, xr, lengths = pytest.importorskip("pandas"), pytest.importorskip("xarray"), [[20, 20], [10, 30]]
+    for kind in (Documents, KeyLengths, Causal):
+        assert kind(pd.DataFrame(lengths)) == kind(xr.DataArray(lengths)) == kind(lengths)
+    with pytest.raises(OptionError, match="must be numbers, one for each head"):
+        ALiBi(pd.DataFrame([[0.5, 0.25]]))
+
+
+@pytest.mark.parametrize(
+    ("base", "arguments"),
+    [(Ranges, (0, np.arange(40))), (Dense, (KEYS <= QUERIES,)), (KeyLengths, ([40, 30],)), (Random, (1.0,))],
+)
+def test_a_visible_that_the_base_class_would_ignore_is_refused(base: type, arguments: tuple[Any, ...]) -> None:
+    class Even(base):
+        def visible(self, q_idx: Any, k_idx: Any) -> Any:
+            return (q_idx - k_idx) % 2 == 0
+
+    with pytest.raises(OptionError, match="must not override only `visible`, got Even"):
+        cqs.attention(*QKV, mask=Even(*arguments) & Causal())
+
+
+def test_a_chain_of_a_thousand_masks_can_be_pickled() -> None:
+    parts = [Causal(-n) for n in range(1000)]
+    assert list(pickle.loads(pickle.dumps(reduce(or_, parts))).parts()) == parts
+
+
+def test_an_empty_batch_may_have_further_axes() -> None:
+    x, numbers = np.ones((0, 3, 2, 40, 8)), np.zeros((0, 3), int)
+    for mask in (np.ones((3, 3, 1, 1, 40), bool)[:0], Causal(numbers), KeyLengths(numbers) & Causal(numbers)):
+        assert cqs.attention(x, x, x, mask=mask, bias=ALiBi.standard(2, numbers)).shape == x.shape
