@@ -115,3 +115,32 @@ def test_calls_do_not_share_the_copy_of_an_array_that_changed_between_them() -> 
     seen[:] = False
     for found, expected in first, second:
         np.testing.assert_array_equal(found(), expected())
+
+
+def forward_with_gates(torch: Any, kind: str, state: dict[str, Any]) -> Any:
+    options = {
+        "mask": Predicate(lambda b, h, i, j: state["gates"][b, j] > 0),
+        "score_mod": lambda score, b, h, i, j: score + state["gates"].detach()[b, j],
+    }
+    x = torch.tensor(X[:2], requires_grad=True)
+    return cqs.autograd.attention(x, x, x, **{kind: options[kind]}).sum()
+
+
+@pytest.mark.parametrize("kind", ["mask", "score_mod"])
+def test_a_parameter_that_is_used_without_its_gradient_must_not_change(torch: Any, kind: str) -> None:
+    gates = torch.ones(2, N, requires_grad=True)
+    loss = forward_with_gates(torch, kind, {"gates": gates})
+    gates.data[1, 77] = -1
+    with pytest.raises(OptionError, match=f"`{kind}` must not change before gradients"):
+        loss.backward()
+
+
+@pytest.mark.parametrize("kind", ["mask", "score_mod"])
+def test_a_tensor_may_be_exchanged_only_for_its_own_numbers(torch: Any, kind: str) -> None:
+    loss = forward_with_gates(torch, kind, state := {"gates": torch.ones(2, N)})
+    for n_tokens in (2 * N, N):  # a cache that has grown, and a copy
+        state["gates"] = torch.ones(2, n_tokens)
+        loss.backward(retain_graph=True)
+    state["gates"][1, 77] = -1
+    with pytest.raises(OptionError, match=f"`{kind}` must not change before gradients"):
+        loss.backward()

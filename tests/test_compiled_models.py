@@ -333,3 +333,11 @@ def test_a_compiled_function_may_make_its_mask_of_tensors(made: Callable[[Any], 
     x, compiled = torch.randn(2, 16, 8), torch.compile(layer, backend="eager")
     for numbers in torch.arange(16), torch.arange(16) * 7 % 16:
         torch.testing.assert_close(compiled(x, numbers), layer(x, numbers))
+
+
+def test_the_gradient_of_transposed_sinks_has_the_strides_that_inductor_is_told() -> None:
+    from cqs.autograd import operators
+
+    x, sinks = numbers(2, 3, 10, 8), numbers(3, 2).T
+    (gradient,) = torch.autograd.grad(operators.attend(x, x, x, sink_logits=sinks).sum(), sinks)
+    assert gradient.is_contiguous()

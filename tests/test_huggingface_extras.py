@@ -232,3 +232,9 @@ def test_a_model_of_images_may_pass_its_arguments_to_attention(kind: str, name: 
     model = transformers.AutoModelForImageTextToText.from_config(type(config)(**parts)).eval()
     given = {"input_ids": torch.tensor([[5, 6, 7, 8]]), name: torch.tensor(x)}
     torch.testing.assert_close(output(model, given, "cqs"), output(model, given, "eager"))
+
+
+def test_several_candidates_may_share_one_encoded_text() -> None:
+    q, k, v = inputs = random((3, H, T, 8), (1, H, S, 8), (1, H, S, 8))
+    expected = torch.nn.functional.scaled_dot_product_attention(q, k, v)
+    assert_same_with_gradients(attend(q, k, v, None, is_causal=False), expected, inputs)

@@ -182,7 +182,7 @@ def test_a_bias_of_zeros_that_is_added_in_place_gets_its_gradient() -> None:
     mask[...] += bias
     carried(mask, 4, 5).sum().backward()
     assert bias.grad.tolist() == [4] * 5
-    assert not mask.detach().requires_grad
+    assert (mask.detach().requires_grad, mask[..., :4].requires_grad) == (False, True)
 
 
 @pytest.mark.parametrize("ask", [lambda x: x.requires_grad_(), lambda x: setattr(x, "requires_grad", True)])
@@ -190,8 +190,10 @@ def test_a_mask_may_ask_for_its_gradient(ask: Any) -> None:
     ask(mask := causal_mask())
     carried(mask, 4, 5).sum().backward()
     assert torch.equal(mask.grad, torch.ones(1, 1, 4, 5))
-    with pytest.raises(OptionError, match="must be whole to require a gradient, got a slice"):
-        ask(causal_mask()[..., :4])
+    for part in ((whole := causal_mask())[..., :4], whole.detach()):
+        ask(part)
+        (carried(part, *part.shape[2:]).sum() + whole.exp().sum()).backward()
+        assert torch.equal(part.grad, torch.ones(part.shape))
 
 
 @pytest.mark.parametrize("value", [False, torch.tensor(False)], ids=["bool", "tensor"])

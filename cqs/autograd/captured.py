@@ -20,6 +20,7 @@ from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import refusing_sharded
+from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
@@ -27,6 +28,8 @@ from cqs.scores.table_parts import LEAST_TABLE, part_for
 from cqs.types import Array
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
+
+Used = dict[int, Array]  # tensors by their id
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
 _RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.distributions`
@@ -73,36 +76,53 @@ class CapturingMod(Capturing):
 
 
 class Constants:
-    """Copies of the small tensors without gradients that a function uses, to notice if any of their numbers change."""
+    """Copies of the small tensors that a function uses without gradients, to notice if any of their numbers change."""
 
     def __init__(self) -> None:
         self._copies: list[tuple[Array, int, Array]] = []
+        self._find_used: Callable[[], Used] = dict
+        self._used: Used = {}
 
     def note(self, tensors: Iterable[Array]) -> None:
         """Copy tensors, in place of earlier ones."""
-        self._copies = [(x, x._version, x.clone()) for x in tensors if _is_small_constant(x)]
+        self._copies = [(x, x._version, x.detach().clone()) for x in tensors if _is_small_and_plain(x)]
 
     def note_mask(self, problem: AttentionProblem) -> None:
         """Copy the tensors that a mask reads for the first pair, if they have at most a number per head and token."""
         if is_empty(problem):
             return
-        mask, noticing = problem.mask.at((0,) * (len(problem.batch) + 1)), _Noticing()
-        pair = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)
+        find_used = partial(_used_by, problem.mask.at((0,) * (len(problem.batch) + 1)))
         most = prod(problem.batch) * problem.n_heads * (problem.n_queries + problem.n_keys)  # each layer holds a copy
-        with plain_arithmetic():
-            with noticing:
-                mask.visible(*pair)
-            self.note(x for x in noticing.used.values() if x.numel() <= most)
-            mask.visible(*pair)  # shows which of them it writes to
-        self.settle()
+        self.note(x for x in find_used().values() if x.numel() <= most)
+        self.settle(find_used)
 
-    def settle(self) -> None:
-        """Forget the tensors that were written to until now, by the function itself."""
+    def settle(self, find_used: Callable[[], Used]) -> None:
+        """Forget the tensors that the function itself writes to. `find_used` calls it, and returns those in use."""
+        if self._copies:
+            self._find_used, self._used = find_used, find_used()
         self._copies = [(x, n, copy) for x, n, copy in self._copies if x._version == n and _are_equal(x, copy)]
 
     def have_changed(self) -> bool:
         """Whether any number has changed. Versions would not tell of writes through `data` or NumPy."""
-        return not all(_are_equal(x, copy) for x, _, copy in self._copies)
+        return not all(_are_equal(x, copy) for x, _, copy in self._copies) or self._is_one_exchanged()
+
+    def _is_one_exchanged(self) -> bool:
+        """Whether other numbers of the same shape are used in place of a tensor. A cache may grow instead."""
+        now = self._find_used()
+        new = [x for number, x in now.items() if number not in self._used and _is_small_and_plain(x)]
+        for x, _, copy in self._copies:
+            is_replaced = id(x) in self._used and id(x) not in now and any(other.shape == x.shape for other in new)
+            if is_replaced and not any(_are_equal(other, copy) for other in new):
+                return True
+        return False
+
+
+def _used_by(mask: Mask) -> Used:
+    """Return the tensors that the mask of a head reads for the first pair."""
+    noticing = _Noticing()
+    with plain_arithmetic(), noticing:
+        mask.visible(np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
+    return noticing.used
 
 
 def _are_equal(x: Array, copy: Array) -> bool:
@@ -135,16 +155,17 @@ class Uses:
         self.trained, self.stores = list(noticed.found.values()), noticed.release()
         self._versions = [x._version for x in self.trained]
         self._constants = Constants()
-        self._constants.note(noticed.used.values())
+        self._constants.note(x for number, x in noticed.used.items() if number not in noticed.found)
         self._needed: set[int] = set()
 
     def settle(self) -> None:
         """Note that the forward pass is over. What the function itself has written or cached until now is no change."""
-        self._constants.settle()
+        notice = partial(self._notice, self._heads)  # a method would make a cycle, which keeps tensors alive
+        self._constants.settle(lambda: notice().used)
         self._needed = self._trained_in_use()
 
     def have_changed(self) -> bool:
-        """Whether a tensor was written to, or the function uses another in place of one that is trained."""
+        """Whether a tensor was written to, or the function uses another in its place."""
         return (
             self._versions != [x._version for x in self.trained]
             or self._constants.have_changed()
@@ -155,8 +176,8 @@ class Uses:
         return self._notice(self._heads).used.keys() & map(id, self.trained) if self.trained else set()
 
 
-def _is_small_constant(x: Array) -> bool:
-    is_plain = x.layout == torch.strided and not (may_have_derivative(x) or x.is_inference() or x.is_meta)
+def _is_small_and_plain(x: Array) -> bool:
+    is_plain = x.layout == torch.strided and not (may_have_derivative(x.detach()) or x.is_inference() or x.is_meta)
     return is_plain and x.numel() <= _MOST_COPIED
 
 
@@ -233,8 +254,8 @@ class _Noticing(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.used: dict[int, Array] = {}
-        self.found: dict[int, Array] = {}
+        self.used: Used = {}
+        self.found: Used = {}
         self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
         self.random = ""  # name of an operation that has drawn random numbers
 

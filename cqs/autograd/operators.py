@@ -60,7 +60,7 @@ def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]
     *inputs, asks_sinks, asks_bias = arguments
     saved, changing, options = inputs[:5], *_read(*inputs[:2], *inputs[5:])
     gradients = backward(dout, dlse, tuple(saved), changing, options, asks_sinks=asks_sinks, asks_bias=asks_bias)
-    return [x for x in gradients if x is not None]
+    return [x.contiguous() for x in gradients if x is not None]  # as its fake says
 
 
 @torch.library.custom_op(
@@ -116,7 +116,8 @@ def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
 
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
-    rule, remedy = "be differentiated once in a compiled or exported model", "call the model itself"
+    rule = "be differentiated once in a compiled or exported model, and under a mode such as `FlopCounterMode`"
+    remedy = "call the model itself"
     raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
 
 
@@ -160,7 +161,7 @@ def attend(
         "strategy": strategy,
     }  # fmt: skip
     is_known = n_tensors(options) == 0 and not unknown and isinstance(return_lse, bool) and _is_valid(dropout_p, seed)
-    makes_graph = torch.compiler.is_compiling() or is_traced_by_torch()  # under other modes, all derivatives work
+    makes_graph = torch.compiler.is_compiling() or is_traced_by_torch()  # other modes only watch operations
     if isinstance(mask, Mask) and n_tensors(rule := as_operands(mask)) <= (_MOST_TENSORS if makes_graph else 0):
         options["rule"], mask = rule, None
     if isinstance(bias, ALiBi):

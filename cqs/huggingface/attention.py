@@ -110,6 +110,8 @@ def _attention(
         """Compute attention for `(B, H, T, D)`, `(B, G, S, D)` and `(B, G, S, E)`; return it as `(B, T, H, E)`."""
         if query.shape[0] == 1:  # learned queries, for all entries
             query = query.expand(key.shape[0], -1, -1, -1)
+        elif key.shape[0] == 1:  # one encoded text, for several candidates
+            key, value = (x.expand(query.shape[0], -1, -1, -1) for x in (key, value))
         extras = {name: x for name, x in extras.items() if name not in ignored}
         check_extras(module, query, extras)
         T, S = query.shape[-2], key.shape[-2]

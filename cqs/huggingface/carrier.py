@@ -45,7 +45,7 @@ class MaskCarrier(torch.Tensor):
             args[0].cqs_keep_as_leaf()
         if function == torch.Tensor.data.__set__:  # type: ignore[attr-defined]
             raise OptionError.of("attention_mask", "keep its `data`", "an assignment", "write `mask.copy_(new)`")
-        if name in _OF_FORM and getattr(first, "cqs_kept", None) is None:
+        if name in _OF_FORM and (not isinstance(first, cls) or first.cqs_shared() is None):
             result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
             if not isinstance(result, torch.Tensor):  # else a view, such as `mask.mT`
                 return result
@@ -96,11 +96,9 @@ class MaskCarrier(torch.Tensor):
             self.cqs_whole[0].cqs_keep()
 
     def cqs_keep_as_leaf(self) -> None:
-        """Keep the numbers, so that they can hold a gradient. Those of a slice are a new view each time, and cannot."""
-        if self.cqs_whole is not None:
-            remedy = "ask the whole mask for it, or a `clone()` of the slice"
-            raise OptionError.of("attention_mask", "be whole to require a gradient", "a slice", remedy)
+        """Keep the numbers, so that they can hold a gradient. A slice keeps its view, which is otherwise made anew."""
         self.cqs_keep()
+        self.cqs_kept, self.cqs_whole = self.cqs_numbers(), None
 
     def to(self, *args: Any, **kwargs: Any) -> Any:
         """Keep the rule on any device. In another dtype, as a copy, or if they were kept, return the numbers."""
@@ -117,8 +115,8 @@ class MaskCarrier(torch.Tensor):
         return self if self.is_cpu else super().cpu(*args, **kwargs)
 
     def detach(self) -> Any:
-        """Return this tensor, unless it has been given a gradient."""
-        return super().detach() if may_have_derivative(self.cqs_shared()) else self
+        """Return a view that keeps the rule, unless this tensor has been given a gradient."""
+        return super().detach() if may_have_derivative(self.cqs_shared()) else self[...]
 
     def contiguous(self, *args: Any, **kwargs: Any) -> Any:
         """Return this tensor, which has no layout. `generate` asks for that if the cache is static."""
