@@ -3,7 +3,7 @@
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from time import perf_counter
 from typing import Protocol, cast
@@ -128,8 +128,9 @@ class ReadAhead:
             return
         thread = threading.Thread(target=copy_context().run, args=(self._run,), name="cqs-read", daemon=True)
         try:
-            thread.start()
-            yield self
+            with suppress(RuntimeError):  # at the system's limit of threads
+                thread.start()
+            yield self._direct if thread.ident is None else self
         finally:
             with self._lock:
                 self._is_closed = True

@@ -168,7 +168,7 @@ class Worker:
         Raises
         ------
         MemoryError
-            If there is not enough memory for one query and one key.
+            If the task does not fit in memory even in parts. To join those takes twice the size of its result.
         """
         self._check_task(task)
         listening = task_events(task.index, self.emit, self.records)
@@ -216,6 +216,8 @@ class Worker:
 
     def join(self, task: Task, parts: Iterable[TaskResult]) -> TaskResult:
         """Merge the results of the parts that `cqs.divide` made of a task, given in their order.
+
+        A job does not save this result, whose last bits differ from those of the whole task.
 
         Raises
         ------

@@ -130,3 +130,12 @@ def test_reading_at_once_reads_what_is_asked_for() -> None:
         feed.release([feed.take(read, task)])
         feed.skip(task)
     assert source.__dict__["read"] == [0, 1, 2]
+
+
+def test_groups_are_read_on_request_at_the_limit_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(_: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    with ReadAhead(Slow(), iter(()), SIZE).running() as feed:
+        assert isinstance(feed, Direct)

@@ -1,7 +1,9 @@
 """Jobs: damaged files, full disks and denied access do no harm, and results that are there stay there."""
 
 import errno
+import io
 import shutil
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -251,3 +253,30 @@ def test_a_job_stays_where_it_is_if_the_directory_changes(
 
     monkeypatch.chdir(job.parent)
     assert_exact(cqs.attention(*qkv, workers=7, job=job.name, on_event=leave), *qkv)
+
+
+def test_results_outlast_a_disk_that_cannot_read(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Failing(io.FileIO):
+        def read(self, size: int = -1) -> bytes:
+            raise OSError(errno.EIO, "Input/output error")
+
+    def opened(path: Any, *how: Any, usual: Any = io.open, **more: Any) -> Any:
+        return Failing(path) if str(path).endswith(".npz") else usual(path, *how, **more)
+
+    cqs.work(*qkv, workers=7, job=job)
+    with monkeypatch.context() as disk, pytest.raises(SourceError, match="check the disk"):
+        cqs.attention(*qkv, job=job, on_event=lambda e: e.kind == "ResultLoaded" and disk.setattr(io, "open", opened))
+    assert kept(job) == list(range(7))
+
+
+@pytest.mark.usefixtures("ctrl_c_is_heard")
+def test_ctrl_c_waits_for_a_result_that_is_being_saved(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(path: Path, try_hold: Any = records.try_hold) -> int:
+        descriptor = try_hold(path)
+        signal.raise_signal(signal.SIGINT)
+        return descriptor
+
+    monkeypatch.setattr(records, "try_hold", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        cqs.work(*qkv, workers=7, job=job, engine=LocalEngine(1))
+    assert kept(job) == [0]

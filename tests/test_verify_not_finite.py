@@ -39,3 +39,11 @@ def test_heads_of_a_chunk_are_searched_together(monkeypatch: pytest.MonkeyPatch)
     found = [(*head, row) for head in np.ndindex(2, 5) for row in rows.added_to(head, np.arange(0))]
     assert found == [(0, 1, 61), (1, 4, 99)]
     assert reads == [0, 60] * 4
+
+
+@pytest.mark.parametrize("sees", [np.arange(900) < 300, np.arange(900) % 5 > 0], ids=["padding", "scattered"])
+def test_rows_that_see_no_key_hide_no_nan(sees: np.ndarray) -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 900, 4), np.float32)
+    out, lse = cqs.attention(q, k, v, mask=sees[:, None], return_lse=True)
+    lse[0, 607] = np.nan
+    assert not verify_rows(out, q, k, v, mask=sees[:, None], lse=lse, n_rows=2)

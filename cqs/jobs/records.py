@@ -3,6 +3,7 @@
 import errno
 import os
 import struct
+import sys
 import zipfile
 import zlib
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from cqs.backend.interrupts import delayed_interrupts
 from cqs.errors import OutputError, SourceError
 from cqs.partial import Partial
 from cqs.schedule import Task
@@ -33,12 +35,13 @@ _DAMAGED = (
 )  # fmt: skip
 
 
+@delayed_interrupts()
 def write_result(path: Path, owner: str, result: TaskResult) -> int:
     """Write a result atomically, and return its size in bytes. Return 0 if another run is writing it.
 
     The file can be read with `numpy.load`. It has the arrays `out`, `(*B, H, t, E)`, and `lse` and `rest`,
     `(*B, H, t)`, with the rows of all strips concatenated. They are written in small parts. The comment of the archive
-    is `owner`, and its first member is a hash of the tiles.
+    is `owner`, and its first member is a hash of the tiles. The first Ctrl-C waits until it is saved.
 
     Raises
     ------
@@ -103,16 +106,17 @@ def is_whole(path: Path, owner: str, is_read: bool = False) -> bool:
     The archive's directory at the end of the file is checked and, if `is_read`, also the checksums of all arrays. Raise
     an OSError if the file is missing or cannot be read.
     """
+    handled = sys.exception()  # by the caller, which is the context of any error here
     try:
         with zipfile.ZipFile(path) as archive:
             has_all = set(archive.namelist()) == {_TILES, *(f"{name}.npy" for name in _ARRAYS)}
             return has_all and archive.comment == owner.encode() and not (is_read and archive.testzip())
-    except _DAMAGED:
+    except (*_DAMAGED, OSError) as error:
+        # `zipfile` calls a file bad if its end cannot be read; EINVAL is for an offset before the file's start
+        cause = error.__context__ if isinstance(error, zipfile.BadZipFile) else error
+        if isinstance(cause, OSError) and cause is not handled and cause.errno != errno.EINVAL:
+            raise cause from None
         return False
-    except OSError as error:
-        if error.errno == errno.EINVAL:  # the archive's directory points to before the start of the file
-            return False
-        raise
 
 
 def _hash_of_tiles(task: Task) -> bytes:

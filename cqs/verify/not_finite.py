@@ -1,5 +1,6 @@
 """Search of a whole result for NaN and infinity, which a sample of its rows would rarely meet."""
 
+from collections import defaultdict
 from math import prod
 
 import numpy as np
@@ -11,7 +12,7 @@ from cqs.verify.forward_pass import Head
 __all__ = ["RowsNotFinite"]
 
 _USUALLY_READ, _MOST_READ = 1 << 18, 1 << 22  # numbers at a time; more than usual only of one chunk
-_MOST_ROWS = 64  # that are returned for a head
+_MOST_ROWS = 64  # that are returned for a head: of those with -inf, and of the others
 
 
 class RowsNotFinite:
@@ -34,12 +35,14 @@ class RowsNotFinite:
         return np.union1d(rows, self._found[first].get(place, rows))
 
     def _searched(self, head: Head, wanted: Integers) -> dict[Head, Integers]:
-        found: dict[Head, list[Integers]] = {}
+        found: defaultdict[Head, tuple[list[Integers], ...]] = defaultdict(lambda: ([], []))
         for start, tokens in self._result.scan(head, self._step, wanted):
             is_finite = np.isfinite(tokens)
             for place in map(tuple, np.argwhere(~is_finite.all(axis=(-2, -1))).tolist()):
-                found.setdefault(place, []).append(start + _some(_ends_of_runs(~is_finite[place].all(axis=-1))))
-        return {place: _some(np.concatenate(parts)) for place, parts in found.items()}
+                is_low = tokens[place] == -np.inf  # apart, since it is the right lse of all rows that see no key
+                for parts, flags in zip(found[place], (is_low, ~(is_finite[place] | is_low)), strict=True):
+                    parts.append(start + _some(_ends_of_runs(flags.any(axis=-1))))
+        return {place: np.concatenate([_some(np.concatenate(x)) for x in kinds]) for place, kinds in found.items()}
 
 
 def _ends_of_runs(flags: Booleans) -> Integers:
@@ -53,4 +56,4 @@ def _ends_of_runs(flags: Booleans) -> Integers:
 
 
 def _some(rows: Integers) -> Integers:
-    return rows[:: -(-len(rows) // _MOST_ROWS)].copy()
+    return rows[:: -(-len(rows) // _MOST_ROWS) or 1].copy()
