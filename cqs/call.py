@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from math import prod
 from pathlib import Path
@@ -13,6 +13,7 @@ import numpy as np
 
 from cqs.backend import Device
 from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_gradients
+from cqs.backend.choosing import where_computed
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed, stream_of
 from cqs.checks import check_axis_names, check_inputs, check_names, check_places, true_or_false
@@ -126,7 +127,8 @@ def prepare_call(
         like = like_of(source.q)
         limit = None if memory is None else parse_bytes("memory", memory)
         stack.enter_context(arrays_device(like, limit, stream_of(given) if backend == "cupy" else None))
-        scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors=of_tensors)
+        with nullcontext() if score_mod is None else where_computed(backend, devices, like) as computed:
+            scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors, computed)
         logits = None if sink_logits is None else checked_sink_logits(sink_logits, problem, like=like)
         target = open_output(out, problem, source)
         _refuse_overlaps(out, target, problem, bias)

@@ -10,7 +10,7 @@ from math import prod
 import numpy as np
 
 from cqs.backend import Device
-from cqs.backend.arrays import is_on_gpu, namespace_of
+from cqs.backend.arrays import is_cupy, is_on_gpu, namespace_of
 from cqs.backend.choosing import chosen_devices, numbered
 from cqs.backend.cuda import SHARE_OF_FREE, free_bytes_beside
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
@@ -18,10 +18,12 @@ from cqs.errors import BudgetError, OptionError
 from cqs.gpu_blocks import for_forward_pass, has_large_stacks
 from cqs.kernels import Request, choose_kernel
 from cqs.kernels.contiguous import is_blasable
+from cqs.kernels.gemm_products import is_ready
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Setting
-from cqs.sources import ArrayInput, Input, InputSource, Target, cached_bytes, like_of
+from cqs.sources import ArrayInput, InputSource, Target, cached_bytes, like_of
 from cqs.sources.remote import with_more_requests
+from cqs.types import Namespace
 
 __all__ = ["Place", "choose_place", "planned"]
 
@@ -101,7 +103,7 @@ def choose_place(
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
     in_place = setting(
         **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
-        has_strided_keys=_is_strided(source.k) or _is_strided(source.v),
+        has_strided_keys=_is_strided(source, xp),
     )  # fmt: skip
     return Place(runner, in_place, memory, source, target)
 
@@ -153,6 +155,9 @@ def _within_free_memory(place: Place, plan: Plan, plan_for: Callable[[Place], Pl
     return place, plan
 
 
-def _is_strided(x: Input) -> bool:
-    """Whether an input is a NumPy array that the NumPy kernel cannot multiply in place."""
-    return isinstance(x, ArrayInput) and isinstance(x.array, np.ndarray) and not is_blasable(x.array)
+def _is_strided(source: InputSource, xp: Namespace) -> bool:
+    """Whether a kernel has to copy arrays that BLAS cannot multiply in place. That of NumPy always copies queries."""
+    if is_cupy(xp):
+        return not all(is_ready(like_of(x)) for x in (source.q, source.k, source.v))
+    arrays = (x.array for x in (source.k, source.v) if isinstance(x, ArrayInput))
+    return any(isinstance(x, np.ndarray) and not is_blasable(x) for x in arrays)

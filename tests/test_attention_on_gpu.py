@@ -227,3 +227,21 @@ def test_tensors_on_a_stream_of_their_own_are_in_order(dtype: str) -> None:
             assert torch.equal(into, new)
     given = [x.astype(DTYPES[dtype]) for x in arrays]
     assert_exact(into.cpu().float().numpy().astype(DTYPES[dtype]), *given, is_causal=True)
+
+
+def test_a_function_for_cupy_is_checked_if_inputs_are_on_the_host(cupy: ModuleType) -> None:
+    x = inputs("float32", 20)
+    with pytest.raises(OptionError, match="must answer for each pair of query and key alone"):
+        cqs.attention(*x, backend="cupy", score_mod=lambda s, b, h, i, j: cupy.tanh(s - s.max(axis=-1, keepdims=True)))
+    with pytest.raises(OptionError, match="must return scores, got booleans"):
+        cqs.attention(*x, backend="cupy", score_mod=lambda s, b, h, i, j: cupy.abs(i - j) < 4)
+    assert_exact(cqs.attention(*x, backend="cupy", score_mod=lambda s, b, h, i, j: cupy.tanh(s)), *x, softcap=1.0)
+
+
+@pytest.mark.parametrize(("T", "S", "memory"), [(2048, 16, "22 MiB"), (1, 4096, "8 MiB")])
+def test_copies_of_transposed_arrays_count_in_a_budget(cupy: ModuleType, T: int, S: int, memory: str) -> None:
+    q, k = (cupy.ones((8, 128, n), "float32").transpose(0, 2, 1) for n in (T, S))
+    q, k = (q, cupy.ascontiguousarray(k)) if T > S else (cupy.ascontiguousarray(q), k)
+    kinds = set()
+    cqs.attention(q, k, k, memory=memory, on_event=lambda event: kinds.add(event.kind))
+    assert "TaskRetried" not in kinds

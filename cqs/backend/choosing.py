@@ -1,16 +1,18 @@
 """Choosing the devices of a call, from its `backend` and `devices` and from the library of its inputs."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
-from cqs.backend.arrays import is_cupy, is_numpy
+from cqs.backend.arrays import is_cupy, is_numpy, namespace_of
 from cqs.backend.cuda import CudaDevice, cuda_number
+from cqs.backend.cuda_libraries import import_cupy, load_libraries
 from cqs.backend.device import Device
 from cqs.errors import BackendError, OptionError
-from cqs.types import Namespace
+from cqs.types import Array, Namespace
 
-__all__ = ["BACKENDS", "chosen_devices", "numbered"]
+__all__ = ["BACKENDS", "chosen_devices", "numbered", "where_computed"]
 
 _FITS: dict[str, Callable[[Namespace], bool]] = {"numpy": is_numpy, "cupy": is_cupy}
 BACKENDS = tuple(_FITS)
@@ -46,6 +48,18 @@ def chosen_devices(backend: str | None, devices: Sequence[int | Device] | None, 
     if devices is None:
         return (CudaDevice(0),) if backend == "cupy" and is_numpy(xp) else ()
     return _devices(backend, devices, xp)
+
+
+@contextmanager
+def where_computed(backend: str | None, devices: Sequence[int | Device] | None, like: Array) -> Iterator[Array]:
+    """Yield an array on the first GPU that inputs such as `like` are copied to, which is made current; else `like`."""
+    first = next(iter(chosen_devices(backend, devices, namespace_of(q=like))), None)
+    if not isinstance(first, CudaDevice):
+        yield like
+        return
+    load_libraries()
+    with import_cupy().cuda.Device(first.index):
+        yield first.xp.empty(0)
 
 
 def numbered(names: Iterable[str]) -> tuple[str, ...]:

@@ -108,7 +108,7 @@ class Setting:
     is_staged : bool
         Whether inputs are read into memory, for example from a file, rather than viewed in place.
     has_strided_keys : bool
-        Whether keys or values are NumPy arrays with strides that BLAS does not take, so that blocks of them are copied.
+        Whether keys or values have strides that BLAS does not take, so that blocks are copied; for CuPy also queries.
     output : {"new", "given", "written"}
         Whether the call allocates the output, is given an array for it, or writes rows out as they are completed.
     output_dtype : str or None

@@ -78,6 +78,7 @@ class Scores:
         bias: Array | ALiBi | Relative | None = None,
         score_mod: Any = None,
         of_tensors: bool = False,
+        computed: Array | None = None,
     ) -> Self | None:
         """Check these options of `cqs.attention`; return None if none of them is given.
 
@@ -91,6 +92,8 @@ class Scores:
             As in `Scores`.
         of_tensors : bool
             Whether `score_mod` gets tensors of PyTorch even if it would work with `like`.
+        computed : array, optional
+            Array on the device where scores are computed, if that is another. `score_mod` is tried there.
 
         Raises
         ------
@@ -116,6 +119,7 @@ class Scores:
             remedy = "give the distances within each document as `score_mod`"
             raise OptionError.of("bias", rule, type(bias).__name__, remedy)
         if score_mod is not None:
+            like = like if computed is None else computed
             score_mod = checked_score_mod(score_mod, like, problem, of_tensors)
         leaves = leaves_of(score_mod)
         captured = CapturedSums(leaves) if leaves else None
