@@ -126,3 +126,14 @@ def test_a_worker_refuses_inputs_that_the_loops_would_read_beyond(name: str, cha
     given = {key: ArrayInput(change(array) if key == name else array) for key, array in arrays.items()}
     with pytest.raises(ShapeError, match=f"`{name}` must be"):
         MapWorker(cqs.plan(x, x, x).problem, **given, bins=(Bins.of("rows", 2, 50),) * 2, kernel="numba")
+
+
+def test_a_batch_entry_may_read_another_of_two_arrays_than_the_whole_call() -> None:
+    rng, T, S = np.random.default_rng(0), 160, 2304
+    q, k = (rng.standard_normal((2, 16, n, 8), np.float32) for n in (T, S))
+    padding, of_heads = np.ones((2, 1, T, S), bool), rng.integers(2, size=(2, 16, T, S), dtype=bool)
+    padding[0, ..., 2000:] = padding[1, :, 100:, :64] = False
+    found = cqs.attention_map(q, k, rows=4, columns=4, mask=Dense(padding) & of_heads)
+    weights = np.exp(q[:, -1].astype(float) @ k[:, -1].mT / 8**0.5) * padding[:, 0] * of_heads[:, -1]
+    expected = (weights / weights.sum(-1, keepdims=True)).reshape(2, 4, T // 4, 4, -1).sum(-1).mean(2)
+    np.testing.assert_allclose(found[:, -1], expected, rtol=1e-5)

@@ -47,10 +47,7 @@ def sum_compiled(
         sum_stacks(arrays, scale=scale, region=region, heads=heads, threads=threads, block_bytes=small)
         return
     cut = _cut(arrays, first, block_bytes) if region.is_shared else _cut(arrays, region, block_bytes, entries)
-    if cut.can_share:
-        _Call(arrays, scale, cut).compute(threads)
-    else:
-        _sum_by_mask(arrays, scale, cut, threads)
+    _sum(arrays, scale, cut, threads)
 
 
 def _is_supported(arrays: MapArrays, scale: float, of_a_head: Region) -> bool:
@@ -64,8 +61,11 @@ def _cut(arrays: MapArrays, region: Region, block_bytes: int, entries: tuple[Ind
     return cut_of(region, arrays.q.shape, of_values, sizes, arrays.lse.itemsize, block_bytes, 0, MOST_WORK, entries)
 
 
-def _sum_by_mask(arrays: MapArrays, scale: float, whole: CallCut, threads: int) -> None:
-    """Make a call for each batch entry, or each head, that has a mask of its own."""
+def _sum(arrays: MapArrays, scale: float, whole: CallCut, threads: int) -> None:
+    """Make one call if possible; else one for each batch entry, or each head, that has a mask of its own."""
+    if whole.can_share:
+        _Call(arrays, scale, whole).compute(threads)
+        return
     variation, shared = whole.variation, whole.shape.shared
     n_heads = prod(variation.heads) // len(variation.masks)
     at_once = min(threads // gcd(threads, max(n_heads // shared, 1)), len(variation.masks))
@@ -74,7 +74,7 @@ def _sum_by_mask(arrays: MapArrays, scale: float, whole: CallCut, threads: int) 
         *b, h = map(int, np.unravel_index(n * n_heads, variation.heads))
         part = arrays.of_heads((*b, slice(h, h + n_heads)), (*b, slice(h // shared, -(-(h + n_heads) // shared))))
         cut = _cut(part, variation.region, whole.block_bytes, (variation.masks[n],))
-        _Call(part, scale, cut).compute(threads // at_once)
+        _sum(part, scale, cut, threads // at_once)  # of two arrays, fewer heads may need tables for the other
 
     with compute_threads(uses_blas=False) as pool:
         pool.reserve(threads)
