@@ -6,6 +6,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, fields
 from time import perf_counter
 from types import TracebackType
@@ -226,8 +227,8 @@ class TraceFile:
         with self._lock:
             if not self._file.closed:
                 try:
-                    self._file.write("\n]\n")
-                    self._file.close()
+                    with closing(self._file):
+                        self._file.write("\n]\n")
                 except OSError as error:
                     self._failure = self._failure or error
             if self._failure is not None:

@@ -203,6 +203,8 @@ class BackwardFormula:
     def levels(self) -> list[Integers | None]:
         """Return the level of each row of dq, dk and dv, see `levels_of`; for a key the highest of its queries."""
         scores = self._scores(_Evaluation(self.q.astype(self._dtype), 1.0, self.scale))[1]
+        if (is_lost := (scores == -np.inf).all(-1, keepdims=True)).any():  # a bias in float64 may have overflowed
+            scores = np.where(is_lost, self._scores(_Evaluation(self.q.astype(np.float64), 1.0, self.scale))[1], scores)
         of_queries = levels_of(np.add(*self._shift_and_logarithm(scores)))
         of_keys = np.broadcast_to(of_queries, scores.shape).max((-3, -2), initial=0, where=scores != -np.inf)
         return [of_queries, of_keys, of_keys, *[None] * (self.bias_shape is not None)]

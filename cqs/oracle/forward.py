@@ -134,7 +134,8 @@ class Rows:
         for i in range(n):
             for_q, for_k, for_scores = placements[i % len(placements)]
             towards = rng.choice([-np.inf, np.inf], q.shape).astype(q.dtype)
-            near_q = q if i < len(placements) else np.nextafter(q, towards)
+            # zeros stay: their scores are exact, and may be at a threshold of a `score_mod`
+            near_q = q if i < len(placements) else np.where(q == 0, q, np.nextafter(q, towards))
             with np.errstate(all="ignore"):
                 sides.append(_Side(near_q * q.dtype.type(for_q), for_k, for_scores))
         return self._formula(sides)

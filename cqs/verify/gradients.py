@@ -22,7 +22,7 @@ from cqs.masks import Mask
 from cqs.oracle.backward import BackwardFormula, Evaluated
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.hints import hints_of_dtype
-from cqs.oracle.judging import Judgement, judged_by_few
+from cqs.oracle.judging import Judgement, judged_by_few, levels_of
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.sources.by_head import HeadReader
@@ -192,8 +192,8 @@ class _BackwardPass:
         for numbers in self.sample.drawn(p.n_queries, critical, rng, partial(self._not_finite["dq"].added_to, head)):
             queries, dq = self._queries(head, numbers), self.dq.rows(head, numbers)
             blocks = (self._keys(kv_head, block) for block in self._blocks(p.n_keys, len(numbers)))
-            (due,) = self._summed(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
-            yield len(numbers), [placed(due.judged(dq), head, numbers)]
+            (found,) = self._judged(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
+            yield len(numbers), [placed(found, head, numbers)]
 
     def of_keys(self, kv_head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
         """Check some rows of dk and dv in one head, likewise."""
@@ -207,8 +207,8 @@ class _BackwardPass:
         for numbers in self.sample.drawn(p.n_keys, critical, rng, *additions):
             keys, given = self._keys(kv_head, numbers), [x.rows(kv_head, numbers) for x in (self.dk, self.dv)]
             blocks = (self._queries(head, block) for head in heads for block in self._blocks(p.n_queries, len(numbers)))
-            sums = self._summed(zip(blocks, repeat(keys)), slice(1, 3), given, n)
-            yield len(numbers), [placed(due.judged(x), kv_head, numbers) for due, x in zip(sums, given, strict=True)]
+            judgements = self._judged(zip(blocks, repeat(keys)), slice(1, 3), given, n)
+            yield len(numbers), [placed(found, kv_head, numbers) for found in judgements]
 
     def with_hints(self, name: str, found: Verification) -> Verification:
         """Return the result for a gradient with the likely reasons for its failure, if it is one."""
@@ -231,7 +231,7 @@ class _BackwardPass:
         assert forward.lse is not None
         q, dout = (_finite(name, x.rows(head, numbers)) for name, x in (("q", forward.q), ("dout", self.dout)))
         lse = forward.lse[head][None, numbers, None]
-        if (is_coarse := coarse_rows(lse.astype(forward.problem.accumulator_dtype))).any():
+        if (is_coarse := coarse_rows(lse) | coarse_rows(lse.astype(forward.problem.accumulator_dtype))).any():
             rule = "be small enough that weights follow from it"
             remedy = "if a bias hides that row, use a mask; else try `cqs.testing.assert_exact_gradients`"
             got = f"{lse[is_coarse][0]:.3g} at {(*head, int(numbers[is_coarse.ravel()][0]))}"
@@ -243,12 +243,12 @@ class _BackwardPass:
         k, v = (_finite(name, x.rows(kv_head, numbers)) for name, x in (("k", self.forward.k), ("v", self.forward.v)))
         return _Keys(numbers, k[None], v[None])
 
-    def _summed(
+    def _judged(
         self, pairs: Iterable[tuple[_Queries, _Keys]], wanted: slice, given: list[Floats], n: int
-    ) -> list[Evaluated]:
-        """Add up the terms of some of (dq, dk, dv) over blocks of pairs, to be compared with the `given` rows."""
+    ) -> list[Judgement]:
+        """Add up the terms of some of (dq, dk, dv) over blocks of pairs, and compare them with the `given` rows."""
         p, scores, n = self.forward.problem, self.forward.scores, n_evaluations(n, given[0])
-        sums: list[Evaluated] = []
+        sums, levels = list[Evaluated](), np.zeros(len(given[0]), np.int64)
         for queries, keys in pairs:
             visible = p.mask.at(queries.head).visible(queries.numbers[:, None], keys.numbers)
             if sums and not visible.any():
@@ -260,7 +260,9 @@ class _BackwardPass:
             )  # fmt: skip
             terms = formula.evaluated(formula.exact(), n, [x.dtype for x in given])[wanted]
             sums = list(map(add, sums, terms)) if sums else terms
-        return sums
+            of_pairs = levels_of(queries.lse[0]) * np.broadcast_to(visible, (len(queries.numbers), len(keys.numbers)))
+            levels = np.maximum(levels, of_pairs.max(axis=1 if wanted.start == 0 else 0, initial=0))
+        return [due.judged(x, levels) for due, x in zip(sums, given, strict=True)]
 
 
 def _finite(name: str, x: Floats) -> Floats:

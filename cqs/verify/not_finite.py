@@ -6,7 +6,7 @@ from math import prod
 import numpy as np
 
 from cqs.sources.by_head import HeadReader
-from cqs.types import Booleans, Integers
+from cqs.types import Integers
 from cqs.verify.forward_pass import Head
 
 __all__ = ["RowsNotFinite"]
@@ -41,18 +41,18 @@ class RowsNotFinite:
             for place in map(tuple, np.argwhere(~is_finite.all(axis=(-2, -1))).tolist()):
                 is_low = tokens[place] == -np.inf  # apart, since it is the right lse of all rows that see no key
                 for parts, flags in zip(found[place], (is_low, ~(is_finite[place] | is_low)), strict=True):
-                    parts.append(start + _some(_ends_of_runs(flags.any(axis=-1))))
+                    parts.append(start + _some(_ends_of_runs(flags.sum(axis=-1))))
         return {place: np.concatenate([_some(np.concatenate(x)) for x in kinds]) for place, kinds in found.items()}
 
 
-def _ends_of_runs(flags: Booleans) -> Integers:
-    """Return the first and last index of each run of True.
+def _ends_of_runs(counts: Integers) -> Integers:
+    """Return the first and last index of each run of equal numbers, other than 0.
 
-    >>> _ends_of_runs(np.array([1, 1, 1, 1, 0, 1, 0], bool))
-    array([0, 3, 5])
+    >>> _ends_of_runs(np.array([1, 1, 1, 1, 8, 0, 1, 0]))
+    array([0, 3, 4, 6])
     """
-    padded = np.pad(flags, 1)
-    return np.flatnonzero(flags & ~(padded[:-2] & padded[2:]))
+    padded = np.pad(counts, 1)
+    return np.flatnonzero((counts > 0) & ((counts != padded[:-2]) | (counts != padded[2:])))
 
 
 def _some(rows: Integers) -> Integers:
