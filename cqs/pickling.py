@@ -62,7 +62,7 @@ class _Copying(ForkingPickler):
 
     def reducer_override(self, x: Any) -> Any:
         """Return how to pickle an object, or NotImplemented for the usual way."""
-        is_shared = x.is_shared() if bool(is_torch_array(x)) else True
+        is_shared = str(x.layout) == "torch.strided" and x.is_shared() if bool(is_torch_array(x)) else True
         return NotImplemented if is_shared else (pickle.loads, (pickle.dumps(x),))
 
 

@@ -91,3 +91,9 @@ def test_tasks_of_the_numpy_kernel_have_rows_for_several_threads(shape: tuple[in
     plan = cqs.plan(shape, shape, shape, kernel="numpy", memory=memory, engine=LocalEngine(8))
     assert plan.sizes.query_rows >= 1024
     assert plan.setting.threads >= 4
+
+
+def test_no_queries_need_no_threads_under_a_budget() -> None:
+    x = np.zeros((8, 9000, 64), np.float32)
+    out = cqs.attention(x[:, :0], x, x, kernel="numpy", memory="1 GB", strategy="tiles", engine=LocalEngine(2))
+    assert out.shape == (8, 0, 64)

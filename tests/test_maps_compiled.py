@@ -137,3 +137,9 @@ def test_a_batch_entry_may_read_another_of_two_arrays_than_the_whole_call() -> N
     weights = np.exp(q[:, -1].astype(float) @ k[:, -1].mT / 8**0.5) * padding[:, 0] * of_heads[:, -1]
     expected = (weights / weights.sum(-1, keepdims=True)).reshape(2, 4, T // 4, 4, -1).sum(-1).mean(2)
     np.testing.assert_allclose(found[:, -1], expected, rtol=1e-5)
+
+
+def test_array_code_sums_large_scores_by_its_own_lse() -> None:
+    q, k = np.random.default_rng(0).standard_normal((2, 2, 300, 16), np.float32)
+    sums = cqs.attention_map(q, k, rows=300, columns=4, scale=11000.0, kernel="blockwise").sum(axis=-1)
+    np.testing.assert_allclose(sums, 1, rtol=1e-5)

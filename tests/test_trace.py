@@ -1,6 +1,7 @@
 """Events of a run: counters equal the plan's prediction, and traces have the format that Perfetto opens."""
 
 import errno
+import io
 import json
 import threading
 import tracemalloc
@@ -314,8 +315,9 @@ def test_traces_that_cannot_be_written_do_not_stop_a_run(monkeypatch: pytest.Mon
     def full(text: str) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(trace, "_file", type("Full", (), {"closed": False, "write": staticmethod(full)})())
+    monkeypatch.setattr(trace, "_file", file := type("Full", (io.StringIO,), {"write": staticmethod(full)})())
     q = np.ones((1, 100, 4), np.float32)
     assert cqs.attention(q, q, q, workers=3, on_event=trace).shape == (1, 100, 4)
     with pytest.raises(OutputError, match="No space left on device; the trace is not complete"):
         trace.close()
+    assert file.closed

@@ -26,7 +26,7 @@ from cqs.engines.executors import explained_pickling, has_method, n_workers_of, 
 from cqs.engines.turns import Accept, Turns
 from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
-from cqs.functions.global_values import Samples, difference_in_globals, globals_of
+from cqs.functions.global_values import Samples, difference_in_globals, samples_of
 from cqs.machine import available_cpus
 from cqs.masks.samples import parts_of_caller
 from cqs.schedule import Plan, Setting, Task
@@ -207,7 +207,7 @@ class ExecutorEngine:
         refuse_other_threads(worker)
         pending: deque[Future[list[_Outcome]]] = deque()
         emit, stop = worker.emit, _LocalEvent()
-        state = _this_process(), Modes.of_this_thread(), globals_of(_functions_of(worker))
+        state = _this_process(), Modes.of_this_thread(), samples_of(_functions_of(worker))
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 

@@ -4,21 +4,26 @@ Functions are pickled by name. A worker calls them with its own globals: those f
 """
 
 import dis
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from math import prod
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import numpy as np
 from array_api_compat import is_torch_array
 
-__all__ = ["Samples", "difference_in_globals", "globals_of"]
+__all__ = ["Samples", "difference_in_globals", "globals_of", "samples_of"]
 
 _MOST_NUMBERS = 64  # that are taken of an array, for each task
 _STEP = 0.618034  # share of an array from one of them to the next; a 64th might always reach the same column
 _ROUNDING = 1e-6  # of its largest number, by which a table may differ that another processor has computed
+_DEFINITION = (
+    f"code of Python {sys.hexversion:x} {sys.flags.optimize}"  # in place of a variable; others have other code
+)
 _INNER = "function", "func", "__func__", "__wrapped__"  # of our own wrappers, `partial`, methods and decorators
 
 
@@ -44,25 +49,35 @@ def globals_of(functions: Iterable[object]) -> Samples:
 
     Other objects are left out, since they may be caches or logs. So are variables that these functions assign.
     """
-    pending, found, assigned = [x for outer in functions for x in _unwrapped(outer)], {}, set[str]()
-    for function in pending:  # which grows
+    found, assigned = {}, set[str]()
+    for function in _with_helpers(functions):
         assigned.update(_names(function.__code__, "STORE_GLOBAL"))
         for name in _names(function.__code__, "LOAD_GLOBAL"):
-            value = function.__globals__.get(name, ...)
-            if isinstance(value, FunctionType) and value.__module__ == function.__module__ and value not in pending:
-                pending.append(value)
-            elif not name.startswith("__") and (sample := _sample_of(value)) is not None:
+            if not name.startswith("__") and (sample := _sample_of(function.__globals__.get(name, ...))) is not None:
                 found[function.__qualname__, name] = sample
     return {names: sample for names, sample in found.items() if names[1] not in assigned}
 
 
+def samples_of(functions: Iterable[object]) -> Samples:
+    """Return `globals_of` some functions, and a checksum of each definition, which a notebook may have run again."""
+    samples = globals_of(found := _with_helpers(functions))
+    for function in found:
+        code = function.__code__
+        values = [x for x in (*code.co_names, *code.co_consts, *_defaults(function)) if _is_plain(x)]
+        checksum = crc32(code.co_code + ascii([*map(_sample_of, values)]).encode())
+        samples[function.__qualname__, _DEFINITION] = _Sample(str(checksum))
+    return samples
+
+
 def difference_in_globals(of_caller: Samples, functions: Iterable[object]) -> str | None:
-    """Return a warning if the functions read other values here than the caller's `globals_of` them.
+    """Return a warning if the functions read other values here than the caller's `samples_of` them.
 
     That is no error: the value may only be logged, or be a cache.
     """
-    for (function, name), own in globals_of(functions).items():
+    for (function, name), own in samples_of(functions).items():
         if not (due := of_caller.get((function, name), own)).is_like(own):
+            if name == _DEFINITION:
+                return f"The result may be wrong: a worker has another definition of `{function}`; start a new pool"
             got = "other numbers" if own.text == due.text else f"{own.text:.40} in place of {due.text:.40}"
             return (
                 f"The result may be wrong: `{function}` reads the global `{name}`, for which a worker has {got}; "
@@ -71,10 +86,26 @@ def difference_in_globals(of_caller: Samples, functions: Iterable[object]) -> st
     return None
 
 
+def _with_helpers(functions: Iterable[object]) -> list[FunctionType]:
+    """Return the Python functions of some callables, and those of their module that they use."""
+    found = [x for outer in functions for x in _unwrapped(outer)]
+    for function in found:  # which grows
+        used = *map(function.__globals__.get, _names(function.__code__, "LOAD_GLOBAL")), *_defaults(function)
+        for helper in (x for value in used if isinstance(value, FunctionType | partial) for x in _unwrapped(value)):
+            if helper.__module__ == function.__module__ and helper not in found:
+                found.append(helper)
+    return found
+
+
+def _defaults(function: FunctionType) -> tuple[object, ...]:
+    return *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
+
+
 def _unwrapped(outer: Any) -> Iterator[FunctionType]:
     """Yield the Python functions that a callable is made of."""
     given = (*outer.args, *outer.keywords.values()) if isinstance(outer, partial) else ()
-    yield from (x for x in (outer, type(outer).__call__, *given) if isinstance(x, FunctionType))
+    yield from (x for x in (outer, type(outer).__call__) if isinstance(x, FunctionType))
+    yield from (x for value in given if isinstance(value, FunctionType | partial) for x in _unwrapped(value))
     for name in _INNER:
         if name in dir(outer):  # unlike `hasattr`, this ends for objects that make up any attribute
             yield from _unwrapped(getattr(outer, name, None))

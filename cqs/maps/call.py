@@ -19,6 +19,7 @@ from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
+from cqs.kernels.recomputed_weights import large_rows
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.budget import BinSizes, MapCandidate
@@ -30,7 +31,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
 from cqs.second_pass.checks import check_lse, chosen_kernel
-from cqs.second_pass.lse_rounding import dummy_values, is_coarse, rounding_errors
+from cqs.second_pass.lse_rounding import dummy_values, has_rows, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input
 from cqs.sources.arrays import with_swept
 from cqs.types import Array, Floats, InputLike
@@ -92,7 +93,7 @@ def attention_map(
     kernel : {"auto", "numba", "blockwise"}
         What sums the weights: compiled loops, for NumPy arrays and tensors in main memory, or array code for any
         library. "auto" picks compiled loops where they apply, if Numba is installed. They pass a `score_mod` on to
-        array code. The log-sum-exp is computed by the default kernel of `cqs.attention` in any case.
+        array code. The default kernel of `cqs.attention` computes the log-sum-exp; "blockwise" repeats a large one.
     engine : Engine or Executor, optional
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
@@ -179,10 +180,9 @@ def attention_map(
         if lse is None:
             with budget_beside(memory, held, "to compute the log-sum-exps") as left:
                 cut: dict[str, Any] = {"workers": workers, "strategy": strategy} if left is None else {"memory": left}
-                values = dummy_values(problem, like)
-                lse = cqs.api.attention(
-                    q, k, values, return_lse=True, progress=progress is True, **rule, **options, **cut
-                )[1]
+                lse = _lse(
+                    q, k, dummy_values(problem, like), kernel, progress=progress is True, **rule, **options, **cut
+                )
         rest = None
         if is_coarse(lse):
             plan, held = planning(has_rest=True)
@@ -195,6 +195,16 @@ def attention_map(
         if is_given and rest is None:  # huge scores have sums far from 1 anyway
             _warn_of_sums(weights, lse)
         return hand_out(xp.asarray(weights, device=like.device))
+
+
+def _lse(q: InputLike, k: InputLike, values: Array, kernel: str, **options: Any) -> Array:
+    """Compute the log-sum-exp by the fastest kernel. Large scores have to be rounded as the map's `kernel` does it."""
+    attend = partial(cqs.api.attention, q, k, values, return_lse=True, **options)
+    lse = attend()[1]
+    if kernel != "blockwise" or not has_rows(large_rows, lse):
+        return lse
+    del lse  # which a budget does not count twice
+    return attend(kernel=kernel)[1]
 
 
 def _run(engine: Engine, plan: Plan, worker: MapWorker, report: Report) -> Floats:

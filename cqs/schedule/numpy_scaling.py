@@ -19,7 +19,7 @@ def efficiency(threads: int, block_bytes: int, width: int, call: CallShape | Non
     >>> [round(n * efficiency(n, size, 128), 1) for n, size in ((2, 2 << 20), (4, 2 << 20), (16, 256 << 10))]
     [2.0, 3.3, 2.7]
     """
-    busy = threads if call is None else min(_n_units(call, block_bytes), threads)
+    busy = threads if call is None or not call.n_queries else min(_n_units(call, block_bytes), threads)
     arithmetic = block_bytes / BLOCK_BYTES * max(width / _WIDTH, 1)
     serial: float = min(_SERIAL / arithmetic**_GROWTH, _MOST_SERIAL)
     return busy / threads / (1 + serial * max(busy - 2, 0))

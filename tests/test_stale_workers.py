@@ -1,0 +1,44 @@
+"""A worker whose functions, or the globals that these read, are not the caller's gives a warning."""
+
+import pickle
+from functools import partial
+from multiprocessing.reduction import ForkingPickler
+from typing import Any
+
+import pytest
+
+from cqs.functions.global_values import difference_in_globals, samples_of
+from cqs.masks import Predicate
+
+CELL = """
+from functools import partial
+import numpy as np
+WIDTH = 5
+def near(i, j, step=1): return abs(i - j) < 2 * WIDTH * step
+quiet, of_first = np.errstate(all="ignore")(near), partial(near, 0)
+def by_decorated(i, j): return quiet(i, j)
+def by_partial(i, j): return of_first(j)
+def by_default(i, j, inner=near): return inner(i, j)
+as_argument = partial(lambda inner, i, j: inner(j), of_first)
+"""
+
+
+def defined(name: str, cell: str) -> list[Any]:
+    exec(cell, variables := {"__name__": "notebook"})
+    return [variables[name]]
+
+
+@pytest.mark.parametrize("name", ["near", "by_decorated", "by_partial", "by_default", "as_argument"])
+def test_an_edited_cell_is_noticed(name: str) -> None:
+    samples = samples_of(defined(name, CELL))
+    assert difference_in_globals(samples, defined(name, f"# moved by a line\n{CELL}")) is None
+    assert "global `WIDTH`" in difference_in_globals(samples, defined(name, CELL.replace("= 5", "= 50")))
+    for edit in (("step=1", "step=3"), ("<", "<="), ("2 *", "3 *")):
+        assert "another definition of `near`" in difference_in_globals(samples, defined(name, CELL.replace(*edit)))
+
+
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+def test_a_function_may_hold_a_sparse_tensor() -> None:
+    edges = pytest.importorskip("torch").eye(3).to_sparse()
+    sent = pickle.loads(ForkingPickler.dumps(Predicate(partial(max, edges))))
+    assert sent.function.args[0].to_dense().equal(edges.to_dense())
