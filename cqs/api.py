@@ -145,7 +145,7 @@ def attention(
         arrays and `backend="cupy"` it is "cudnn" for float16 and bfloat16 where possible, else "gemm"; a printed plan
         says which, and why. Other arrays get "blockwise". "reference" is the plain formula, which holds all scores in
         memory. "numba" is compiled; it passes a `score_mod` on to "numpy". Its first call in a process takes half a
-        second longer, and 20 to 40 seconds if it has not been compiled for this type of processor before, either for
+        second longer, and 20 to 70 seconds if it has not been compiled for this type of processor before, either for
         float64 or for the other dtypes.
     engine : Engine or Executor, optional
         Engine or `concurrent.futures.Executor` that runs the tasks; by default the threads of this process, see

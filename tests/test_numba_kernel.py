@@ -302,7 +302,7 @@ def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.Mo
 @pytest.mark.lengthy
 def test_compilation_is_announced_unless_it_is_cached(tmp_path: Path) -> None:
     code = "from cqs.kernels.numba.modules import compiled; compiled('merging')"  # takes the least time to compile
-    message = "Numba compiles cqs for float32 and this type of processor. This takes 20 to 40 seconds, and is cached.\n"
+    message = "Numba compiles cqs for float32 and this type of processor. This takes 20 to 70 seconds, and is cached.\n"
     for expected in (message, ""):
         found = subprocess.run(
             [sys.executable, "-c", code], capture_output=True, text=True, timeout=300,

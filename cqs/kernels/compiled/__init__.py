@@ -7,7 +7,7 @@ The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `pr
 says how each function is compiled.
 
 `cqs.kernels.numba.modules` imports these files when a call first needs them, since they import Numba, which compiles a
-file when it is imported. This takes 20 to 40 seconds the first time. The result is cached beside the file or in the
+file when it is imported. This takes 20 to 70 seconds the first time. The result is cached beside the file or in the
 user's cache directory. Everything is compiled again if any of these files changes; see `loading`.
 
 All of this exists twice. Here it computes in float32. `cqs.kernels.compiled_float64` is a second package with the same

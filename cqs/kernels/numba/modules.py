@@ -113,7 +113,7 @@ def _loaded(name: str) -> ModuleType:
 @cache  # once, not for each function
 def _announce(dtype: str, purpose: str) -> None:
     target = f"for {purpose}{dtype} and this type of processor"
-    _log.warning("Numba compiles cqs %s. This takes 20 to 40 seconds, and is cached.", target)
+    _log.warning("Numba compiles cqs %s. This takes 20 to 70 seconds, and is cached.", target)
 
 
 def _uninterrupted(load: Callable[[], Loaded]) -> Loaded:
