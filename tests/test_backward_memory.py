@@ -208,6 +208,7 @@ def test_an_executor_runs_no_more_tasks_than_the_budget_has_room_for() -> None:
         assert tracemalloc.get_traced_memory()[1] <= 16 * MIB
 
 
+@pytest.mark.lengthy
 def test_the_keys_of_a_single_query_are_cut_too() -> None:
     q, k, v = drawn((1, 1, 32), (1, 100_000, 32), (1, 100_000, 32))
     out, lse = cqs.attention(q, k, v, return_lse=True)

@@ -214,6 +214,7 @@ def test_any_engine_gives_the_same_bits(qkv: Arrays, workers: int, shape: tuple[
         assert all(bits(engine) == expected for engine in (None, LocalEngine(3), ShuffledEngine(5), pool))
 
 
+@pytest.mark.lengthy
 def test_processes_give_the_same_bits(qkv: Arrays, processes: ProcessPoolExecutor) -> None:
     bias = drawn((4, 331, 331))
     found = gradients(qkv, bias, {"workers": 7, "engine": ExecutorEngine(processes, 2)})

@@ -130,6 +130,7 @@ def test_demo(cli: Run) -> None:
     assert out.splitlines()[-1].startswith("Passed")
 
 
+@pytest.mark.lengthy
 def test_demo_json(cli: Run) -> None:
     code, out, err = cli("demo --json")
     values = json.loads(out)

@@ -79,6 +79,7 @@ def test_a_tile_that_is_cut_names_its_parts_and_its_stripes_choose_their_owners(
     assert page.text("tile").endswith("; computed in part.")
 
 
+@pytest.mark.lengthy
 def test_every_control_works_by_keyboard(page):
     page.open("W=8&worker=3&done=5&d=2")
     seen: list[str] = []
@@ -187,6 +188,7 @@ def test_a_link_ends_the_playing(page):
     assert (page.state["done"], page.state["isPlaying"]) == (5, False)
 
 
+@pytest.mark.lengthy
 def test_it_plays_calmly_where_less_motion_is_asked_for(page):
     page.emulate(calm=True).open("W=133")
     page.at("play").click()

@@ -30,6 +30,7 @@ def test_padding_gives_the_answers_of_the_block_though_a_function_changes_its_ar
     np.testing.assert_array_equal(in_few_shapes(function, (scores, 1, 2, i, j)), expected)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("is_mask", [False, True])
 def test_documents_of_new_lengths_bring_few_new_shapes(is_mask: bool) -> None:
     jnp, shapes, rng = pytest.importorskip("jax.numpy"), set(), np.random.default_rng(0)

@@ -63,6 +63,7 @@ def inputs(T: int, S: int) -> list[np.ndarray]:
     return [rng.standard_normal((B, heads, n, 16), np.float32) for heads, n in ((H, T), (G, S), (G, S))]
 
 
+@pytest.mark.lengthy
 @settings(max_examples=settings().max_examples // 2)
 @given(masks=masks(), workers=st.sampled_from([1, 2, 7]), bias=st.sampled_from([None, ALiBi.standard(H)]))
 def test_all_passes_are_exact(masks: tuple[Mask, np.ndarray], workers: int, bias: Any) -> None:

@@ -108,6 +108,7 @@ def by_steps(plan: cqs.Plan, qkv: list[np.ndarray], out: np.ndarray) -> cqs.Part
     return tiler.result()
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("kernel", ["numba", "numpy"])
 def test_thousands_of_parts_of_a_file_pass_the_check(kernel: str, tmp_path: Path) -> None:
     q, k, v = with_mean(32, 1 << 18)
@@ -150,6 +151,7 @@ def test_runs_of_streamed_keys_follow_masks(mask: Mask | None, rows: int, keys: 
     assert_exact(found.out, *qkv, mask=mask, lse=found.lse)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("W", "grain"), [(1, Grain(None, 1, 2000, 2, 1 << 16)), (130, Grain(None, 1))])
 def test_plans_count_the_second_sums(W: int, grain: Grain) -> None:
     qkv = with_mean(8000, 260, width=256)

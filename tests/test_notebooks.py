@@ -67,7 +67,9 @@ def run_cell(source: str, where: str, namespace: dict[str, Any]) -> Any:
     return shown
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(x, marks=pytest.mark.lengthy) if "language_model" in x else x for x in NAMES]
+)
 def test_a_notebook_runs_and_its_exercises_have_solutions(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     skip_if_something_is_missing(name)
     namespace: dict[str, Any] = {"__name__": name}

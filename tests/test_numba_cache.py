@@ -30,6 +30,7 @@ def panel():
 """
 
 
+@pytest.mark.lengthy
 def test_a_function_is_compiled_again_if_only_a_file_that_it_imports_has_changed(tmp_path: Path) -> None:
     copy = shutil.copytree(PACKAGE, tmp_path / "cqs", ignore=shutil.ignore_patterns("__pycache__", "*.npz"))
     (copy / "kernels" / "compiled" / "probe.py").write_text(PROBE)

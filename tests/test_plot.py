@@ -325,6 +325,7 @@ def test_a_heatmap_with_more_bins_than_pixels_shows_a_single_key(key: int) -> No
     assert np.ptp(pixels(plot.attention_heatmap(weights, 600, 600))[100, :-1, 1]) > 40  # of green
 
 
+@pytest.mark.lengthy
 def test_a_lane_of_many_short_spans_looks_busy() -> None:
     spans = [SimpleNamespace(lane="a", name="", kind="k", start=i, stop=i + 1) for i in range(1000)]
     picture = pixels(plot.timeline(spans))

@@ -67,6 +67,7 @@ def test_texts_of_different_lengths(name: str) -> None:
     near(found[is_text], expected[is_text])
 
 
+@pytest.mark.lengthy
 def test_a_translation() -> None:
     name = "google-t5/t5-small"
     model = loaded(name, "AutoModelForSeq2SeqLM")
@@ -79,6 +80,7 @@ def test_a_translation() -> None:
     assert text == "Das Haus ist wunderbar."
 
 
+@pytest.mark.lengthy
 def test_speech() -> None:
     model = loaded("openai/whisper-tiny")
     sound = torch.from_numpy(np.random.default_rng(0).standard_normal((1, 80, 3000), dtype=np.float32))

@@ -51,6 +51,7 @@ def test_both_passes_are_exact_and_the_same_on_any_threads(mask: Mask) -> None:
     assert_exact_gradients(cqs.attention_backward(dout, *qkv, *one, mask=mask), dout, *qkv, mask=mask)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("mib", [2, 16])
 def test_budgets_hold(mib: int, tmp_path: Path) -> None:
     starts = np.random.default_rng(0).permutation(12_000)

@@ -73,6 +73,7 @@ def test_dense_heads_or_rows_keep_all_rows_together(dense: Any) -> None:
     assert cut(Dense(seen), 400, N, 2).variation.has_single_rows == (seen[dense].size == 0)
 
 
+@pytest.mark.lengthy
 def test_plans_count_a_block_for_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.kernels.numba.heads.are_rows_better_alone", lambda *_: True)
     q, k = np.ones((1, 200_000, 4), np.float32), np.ones((1, 520, 4), np.float32)

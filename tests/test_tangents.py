@@ -103,6 +103,7 @@ def test_the_budget_that_an_error_names_works() -> None:
     output_tangents(replace(x, memory=least_named(caught.value)), dot)
 
 
+@pytest.mark.lengthy
 def test_groups_of_queries_under_a_local_mask_stay_within_the_budget() -> None:
     q, mask = np.ones((1, 1 << 15, 64), np.float32), cqs.masks.SlidingWindow(9) | cqs.masks.Sinks(2)
     x, dot = point(q, q, q, mask=mask, engine=LocalEngine(2)), Direction(q, q, q, None, None)

@@ -107,6 +107,7 @@ def test_autograd_goes_through_vmap() -> None:
     torch.testing.assert_close(*(torch.autograd.grad(loss(torch.vmap(f))(x, x, x), x) for f in (attention, formula)))
 
 
+@pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore")  # PyTorch warns that it does not compile everything
 def test_a_transformed_function_may_be_compiled() -> None:
     of_each, inputs = TRANSFORMS["vmap of grad"], numbers(3, 3, 2, N, 4)

@@ -37,6 +37,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cqs.verify.gradients, "_AREA", 5000)
 
 
+@pytest.mark.lengthy
 @settings(derandomize=True)
 @given(problems(scales=(1.0,), value_magnitudes=(1e-3, 1.0)), st.sampled_from([64, None]))
 def test_there_are_no_false_alarms(problem: Problem, n_rows: int | None) -> None:
