@@ -10,7 +10,7 @@ from math import prod
 import numpy as np
 
 from cqs.backend import Device
-from cqs.backend.arrays import is_cupy, is_on_gpu, namespace_of
+from cqs.backend.arrays import is_on_gpu, namespace_of
 from cqs.backend.choosing import chosen_devices, numbered
 from cqs.backend.cuda import SHARE_OF_FREE, free_bytes_beside
 from cqs.engines import DeviceEngine, Engine, as_engine, concurrency
@@ -23,7 +23,6 @@ from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Setting
 from cqs.sources import ArrayInput, InputSource, Target, cached_bytes, like_of
 from cqs.sources.remote import with_more_requests
-from cqs.types import Namespace
 
 __all__ = ["Place", "choose_place", "planned"]
 
@@ -101,10 +100,9 @@ def choose_place(
     at_once = concurrency(runner, like, needs_little=memory is not None or is_staged)
     read_bytes = source.read_bytes + target.write_bytes
     stored = cached_bytes((source.q, source.k, source.v)) + target.cached_bytes
-    in_place = setting(
-        **at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored,
-        has_strided_keys=_is_strided(source, xp),
-    )  # fmt: skip
+    in_place = setting(**at_once, is_staged=is_staged, read_bytes=read_bytes, cached_bytes=stored)
+    if _is_strided(source, in_place):
+        in_place = replace(in_place, has_strided_keys=True)
     return Place(runner, in_place, memory, source, target)
 
 
@@ -155,9 +153,9 @@ def _within_free_memory(place: Place, plan: Plan, plan_for: Callable[[Place], Pl
     return place, plan
 
 
-def _is_strided(source: InputSource, xp: Namespace) -> bool:
+def _is_strided(source: InputSource, setting: Setting) -> bool:
     """Whether a kernel has to copy arrays that BLAS cannot multiply in place. That of NumPy always copies queries."""
-    if is_cupy(xp):
+    if setting.is_for_gpu:
         return not all(is_ready(like_of(x)) for x in (source.q, source.k, source.v))
     arrays = (x.array for x in (source.k, source.v) if isinstance(x, ArrayInput))
     return any(isinstance(x, np.ndarray) and not is_blasable(x) for x in arrays)

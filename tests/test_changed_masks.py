@@ -144,3 +144,13 @@ def test_a_tensor_may_be_exchanged_only_for_its_own_numbers(torch: Any, kind: st
     state["gates"][1, 77] = -1
     with pytest.raises(OptionError, match=f"`{kind}` must not change before gradients"):
         loss.backward()
+
+
+def test_a_tensor_that_only_gives_its_device_or_dtype_may_change(torch: Any) -> None:
+    def sloped(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score - (i - j).abs().to(x.device).type_as(x) * x.new_ones(()) / x.size(-2)
+
+    x = first = torch.tensor(X[:2], requires_grad=True)
+    x = x + cqs.autograd.attention(x, x, x, score_mod=sloped)
+    x.sum().backward()
+    assert first.grad.isfinite().all()

@@ -35,6 +35,18 @@ def test_a_function_may_use_tensors_only_in_a_later_head(head: int) -> None:
     assert_exact(out, *QKV, mask=np.where(head == HEADS, KEYS != QUERIES // 2, KEYS <= QUERIES))
 
 
+@pytest.mark.filterwarnings("ignore:__array_wrap__")
+def test_harmless_uses_of_tensors_do_not_give_tensors_to_a_table_of_numpy() -> None:
+    torch, halves = pytest.importorskip("torch"), np.arange(40) // 2
+    places = torch.arange(40)
+    near = Predicate(lambda b, h, i, j: ((places[i] - j).abs() < 3) & torch.as_tensor(halves[i] != j))
+    assert_exact(cqs.attention(*QKV, mask=near), *QKV, mask=(abs(QUERIES - KEYS) < 3) & (KEYS != QUERIES // 2))
+    by_head = Predicate(lambda b, h, i, j: (j >= 0) & (halves[i] != j) if h < 2 else j == places[i])
+    assert_exact(
+        cqs.attention(*QKV, mask=by_head), *QKV, mask=np.where(HEADS < 2, KEYS != QUERIES // 2, KEYS == QUERIES)
+    )
+
+
 def test_a_wrapper_counts_by_its_own_parameters() -> None:
     def causal(i: Any, j: Any) -> Any:
         return j <= i
@@ -68,7 +80,8 @@ def test_a_visible_that_the_base_class_would_ignore_is_refused(base: type, argum
 
 def test_a_chain_of_a_thousand_masks_can_be_pickled() -> None:
     parts = [Causal(-n) for n in range(1000)]
-    assert list(pickle.loads(pickle.dumps(reduce(or_, parts))).parts()) == parts
+    for chain in (reduce(or_, parts), reduce(lambda rest, part: part | rest, parts[::-1])):
+        assert list(pickle.loads(pickle.dumps(chain)).parts()) == parts
 
 
 def test_an_empty_batch_may_have_further_axes() -> None:

@@ -14,7 +14,7 @@ CELL = """
 from functools import partial
 import numpy as np
 WIDTH = 5
-def near(i, j, step=1): return abs(i - j) < 2 * WIDTH * step
+def near(i, j, step=1): return abs(i - j) < 2 * WIDTH * step + sum(n in {7, 8} for n in range(9))
 quiet, of_first = np.errstate(all="ignore")(near), partial(near, 0)
 def by_decorated(i, j): return quiet(i, j)
 def by_partial(i, j): return of_first(j)
@@ -33,7 +33,7 @@ def test_an_edited_cell_is_noticed(name: str) -> None:
     samples = samples_of(defined(name, CELL))
     assert difference_in_globals(samples, defined(name, f"# moved by a line\n{CELL}")) is None
     assert "global `WIDTH`" in difference_in_globals(samples, defined(name, CELL.replace("= 5", "= 50")))
-    for edit in (("step=1", "step=3"), ("<", "<="), ("2 *", "3 *")):
+    for edit in (("step=1", "step=3"), ("<", "<="), ("2 *", "3 *"), ("7,", "6,")):
         assert "another definition of `near`" in difference_in_globals(samples, defined(name, CELL.replace(*edit)))
 
 

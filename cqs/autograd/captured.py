@@ -107,11 +107,11 @@ class Constants:
         return not all(_are_equal(x, copy) for x, _, copy in self._copies) or self._is_one_exchanged()
 
     def _is_one_exchanged(self) -> bool:
-        """Whether other numbers of the same shape are used in place of a tensor. A cache may grow instead."""
+        """Whether other numbers of the same form are used in place of a tensor. A cache may grow instead."""
         now = self._find_used()
         new = [x for number, x in now.items() if number not in self._used and _is_small_and_plain(x)]
         for x, _, copy in self._copies:
-            is_replaced = id(x) in self._used and id(x) not in now and any(other.shape == x.shape for other in new)
+            is_replaced = id(x) in self._used and id(x) not in now and any(_are_alike(x, other) for other in new)
             if is_replaced and not any(_are_equal(other, copy) for other in new):
                 return True
         return False
@@ -125,9 +125,12 @@ def _used_by(mask: Mask) -> Used:
     return noticing.used
 
 
+def _are_alike(x: Array, other: Array) -> bool:
+    return (x.shape, x.dtype, x.device) == (other.shape, other.dtype, other.device)
+
+
 def _are_equal(x: Array, copy: Array) -> bool:
-    is_alike = (x.shape, x.dtype, x.device) == (copy.shape, copy.dtype, copy.device)
-    return is_alike and bool(x.equal(copy) or torch.allclose(x, copy, rtol=0, atol=0, equal_nan=True))
+    return _are_alike(x, copy) and bool(x.equal(copy) or torch.allclose(x, copy, rtol=0, atol=0, equal_nan=True))
 
 
 class Uses:
@@ -249,6 +252,15 @@ def _is_random(name: str, args: tuple[Any, ...], options: dict[str, Any]) -> boo
     return _RANDOM.fullmatch(name) is not None and options.get("generator") is None
 
 
+def _read_by(name: str, args: tuple[Any, ...], options: Any, result: Any) -> list[Array]:
+    """Return the tensors whose numbers an operation may read; not those that only give a shape, dtype or device."""
+    if name in ("__get__", "__len__", "size", "dim", "numel") and not isinstance(result, torch.Tensor):
+        return []
+    if name in ("to", "type_as", "expand_as", "view_as", "reshape_as"):
+        return tensors_in(args[:1])
+    return tensors_in((args[1:] if name.startswith("new_") or name.endswith("_like") else args, options))
+
+
 class _Noticing(TorchFunctionMode):
     """Notes the tensors that are `used`, and that no operation has made. Those that get gradients are `found`."""
 
@@ -267,8 +279,8 @@ class _Noticing(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
-        inputs, result = tensors_in((args, kwargs)), func(*args, **(kwargs or {}))
-        name = getattr(func, "__name__", "")
+        name, result = getattr(func, "__name__", ""), func(*args, **(kwargs or {}))
+        inputs = _read_by(name, args, kwargs, result)
         new = tensors_in(args[0] if name == "__setitem__" and id(args[0]) in self.made else result)
         if _is_random(name, args, kwargs or {}):
             self.random = name

@@ -117,7 +117,7 @@ def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
     rule = "be differentiated once in a compiled or exported model, and under a mode such as `FlopCounterMode`"
-    remedy = "call the model itself"
+    remedy = "call the model itself, outside of such a mode"
     raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
 
 

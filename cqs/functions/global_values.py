@@ -21,9 +21,8 @@ __all__ = ["Samples", "difference_in_globals", "globals_of", "samples_of"]
 _MOST_NUMBERS = 64  # that are taken of an array, for each task
 _STEP = 0.618034  # share of an array from one of them to the next; a 64th might always reach the same column
 _ROUNDING = 1e-6  # of its largest number, by which a table may differ that another processor has computed
-_DEFINITION = (
-    f"code of Python {sys.hexversion:x} {sys.flags.optimize}"  # in place of a variable; others have other code
-)
+# Stands in place of a variable's name. Bytecode is only compared if the same Python has compiled it.
+_DEFINITION = f"code of Python {sys.hexversion:x} {sys.flags.optimize}"
 _INNER = "function", "func", "__func__", "__wrapped__"  # of our own wrappers, `partial`, methods and decorators
 
 
@@ -62,9 +61,7 @@ def samples_of(functions: Iterable[object]) -> Samples:
     """Return `globals_of` some functions, and a checksum of each definition, which a notebook may have run again."""
     samples = globals_of(found := _with_helpers(functions))
     for function in found:
-        code = function.__code__
-        values = [x for x in (*code.co_names, *code.co_consts, *_defaults(function)) if _is_plain(x)]
-        checksum = crc32(code.co_code + ascii([*map(_sample_of, values)]).encode())
+        checksum = crc32(ascii([_form_of(x) for x in (function.__code__, *_defaults(function))]).encode())
         samples[function.__qualname__, _DEFINITION] = _Sample(str(checksum))
     return samples
 
@@ -95,6 +92,15 @@ def _with_helpers(functions: Iterable[object]) -> list[FunctionType]:
             if helper.__module__ == function.__module__ and helper not in found:
                 found.append(helper)
     return found
+
+
+def _form_of(x: object) -> object:
+    """Return code without its place in a file, or a constant, as a value that prints alike in all processes."""
+    if isinstance(x, CodeType):
+        return x.co_code, x.co_names, [*map(_form_of, x.co_consts)]
+    if isinstance(x, frozenset):
+        return sorted(ascii(_form_of(item)) for item in x)
+    return _sample_of(x) if _is_plain(x) else None
 
 
 def _defaults(function: FunctionType) -> tuple[object, ...]:

@@ -20,7 +20,7 @@ def loses_comparison(function: Callable[..., Any], arguments: Iterable[Any]) -> 
 
 
 def mixes_libraries(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
-    """Whether a function computes anything from an array and a tensor, which may be wrong."""
+    """Whether a function computes any truth values from an array and a tensor, which may be wrong."""
     return _raises(_Unmixed, function, arguments)
 
 
@@ -67,10 +67,11 @@ class _Watched(np.ndarray[Any, Any]):
 
 
 class _Unmixed(_Watched):
-    """An array that notices all that it computes with a tensor."""
+    """An array that notices all truth values that it computes with a tensor."""
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *operands: Any, **options: Any) -> Any:
         """Compute with plain arrays."""
-        if any(map(is_torch_array, operands)):
+        result = super().__array_ufunc__(ufunc, method, *operands, **options)
+        if any(map(is_torch_array, operands)) and result.dtype == bool:
             raise _MixedError
-        return super().__array_ufunc__(ufunc, method, *operands, **options)
+        return result

@@ -44,24 +44,25 @@ def needed_calling(
 
     It is called until a result is right. If none is, the answer is `least`, and its error is raised when it is used.
     A function that would compare arrays with tensors gets tensors. If it fails with them, and has `array != tensor`,
-    an `OptionError` is raised. That is also looked for with `others`: the arguments of `other_heads`.
+    an `OptionError` is raised. That comparison is also looked for with `others`: the arguments of `other_heads`.
     """
     if least is Calling.ARRAYS and _is_for_jax(function, arguments, is_right):
         return Calling.FEW_SHAPES
     if "torch" not in sys.modules:
         return least
     with _no_warnings():  # of tensors and arrays that are combined
-        mixed = [x for x in (arguments, *others) if least is Calling.ARRAYS and mixes_libraries(function, x)]
-        for calling in (Calling.TENSORS if mixed else least).and_later():
+        is_mixing = least is Calling.ARRAYS and mixes_libraries(function, arguments)
+        spoilt = [x for x in others if least is Calling.ARRAYS and loses_comparison(function, x)]
+        for calling in (Calling.TENSORS if is_mixing or spoilt else least).and_later():
             try:
                 answer = calling.answer(function, arguments)
-                of_mixed = (answer if x is arguments else calling.answer(function, x) for x in mixed[:1])
+                of_mixed = [answer] if is_mixing else [calling.answer(function, x) for x in spoilt]
                 if is_right(answer) and all(map(is_torch_array, of_mixed)):
                     return calling
             except Exception as error:
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     break
-        is_wrong = any(loses_comparison(function, x) for x in mixed)
+        is_wrong = bool(spoilt) or (is_mixing and loses_comparison(function, arguments))
     if is_wrong:
         rule, got = "use either NumPy or PyTorch", "a function with `array != tensor`, which is always True"
         raise OptionError.of(name, rule, got, "convert what it uses, by `torch.as_tensor(x)` or `x.numpy()`")

@@ -93,7 +93,8 @@ def attention_map(
     kernel : {"auto", "numba", "blockwise"}
         What sums the weights: compiled loops, for NumPy arrays and tensors in main memory, or array code for any
         library. "auto" picks compiled loops where they apply, if Numba is installed. They pass a `score_mod` on to
-        array code. The default kernel of `cqs.attention` computes the log-sum-exp; "blockwise" repeats a large one.
+        array code. The log-sum-exp is computed by the default kernel of `cqs.attention`; if scores are large and this
+        is "blockwise", then once more by that.
     engine : Engine or Executor, optional
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}

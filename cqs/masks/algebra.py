@@ -51,9 +51,10 @@ class _Pair(Mask):
     def __post_init__(self) -> None:
         object.__setattr__(self, "left", as_mask("mask", self.left))
         object.__setattr__(self, "right", as_mask("mask", self.right))
-        inner, depth = self.left, 1
+        inner: Mask = self
+        depth = 0
         while isinstance(inner, type(self)):
-            inner, depth = inner.left, depth + 1
+            inner, depth = inner.left if isinstance(inner.left, type(self)) else inner.right, depth + 1
         if depth > 2 * _LONGEST_CHAIN:  # as `reduce` makes it; Python could not even pickle a chain of hundreds
             balanced = self._of_all(list(self.parts()))
             object.__setattr__(self, "left", balanced.left)

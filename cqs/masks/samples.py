@@ -36,7 +36,7 @@ def parts_of_caller(mask: object) -> list[Mask]:
 
 
 def _is_of_caller(code: object) -> bool:
-    return not code.__module__.startswith("cqs.")
+    return not str(getattr(code, "__module__", "")).startswith("cqs.")
 
 
 def check_overrides(mask: Mask, heads: tuple[int, ...], n_queries: int, n_keys: int) -> None:
