@@ -128,7 +128,7 @@ def test_what_was_timed_is_told_though_the_run_fails(machine: Machine, qkv: list
     recorder, n = Recorder(), iter(range(99))
 
     def fails(scores: Any, b: int, h: int, q: Any, k: Any) -> Any:
-        is_tried = type(scores) is np.ndarray  # before the run
+        is_tried = not recorder.events  # before the run
         return scores if is_tried or next(n) < 10 else 1 / 0
 
     with pytest.raises(ZeroDivisionError):

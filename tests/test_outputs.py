@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing, nullcontext
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -268,8 +269,9 @@ def test_an_input_with_the_name_of_the_unfinished_output_is_refused(tmp_path: Pa
             np.save(file, X)
     else:
         zarr.create_array(str(own), data=X)
-    with pytest.raises(OptionError, match=r"`out` must not be an input: `k` .*unfinished"):
-        cqs.attention(X, own, X, out=path)
+    opened = closing(cqs.sources.NpyInput(own)) if suffix == ".npy" else nullcontext(own)  # its path is refused anyway
+    with opened as k, pytest.raises(OptionError, match=r"`out` must not be an input: `k` .*unfinished"):
+        cqs.attention(X, k, X, out=path)
     np.testing.assert_array_equal(np.load(own) if suffix == ".npy" else zarr.open_array(str(own), mode="r")[...], X)
 
 

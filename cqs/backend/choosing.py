@@ -7,7 +7,6 @@ from typing import Any
 
 from cqs.backend.arrays import is_cupy, is_numpy, namespace_of
 from cqs.backend.cuda import CudaDevice, cuda_number
-from cqs.backend.cuda_libraries import import_cupy, load_libraries
 from cqs.backend.device import Device
 from cqs.errors import BackendError, OptionError
 from cqs.types import Array, Namespace
@@ -57,8 +56,7 @@ def where_computed(backend: str | None, devices: Sequence[int | Device] | None, 
     if not isinstance(first, CudaDevice):
         yield like
         return
-    load_libraries()
-    with import_cupy().cuda.Device(first.index):
+    with first.opened():
         yield first.xp.empty(0)
 
 

@@ -41,8 +41,8 @@ class NpyInput:
     Raises
     ------
     SourceError
-        If the file is missing or unfinished, is not a `.npy` file of numbers in C order, or is shorter or longer than
-        its header says. `read` raises it if the file has changed since it was opened.
+        If the file is missing, is not a `.npy` file of numbers in C order, or is shorter or longer than its header
+        says. `read` raises it if the file has changed since it was opened.
 
     Notes
     -----
@@ -61,8 +61,6 @@ class NpyInput:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.fspath(path)
         self.place = absolute(self.path)
-        if self.path.endswith(".unfinished"):  # which has its full size, and zeros where nothing is written yet
-            raise SourceError(f"{self.path} is the output of a run that has not ended, or was broken off; run it again")
         try:
             self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115  # closed by `close`
         except OSError as error:

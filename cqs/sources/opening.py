@@ -13,7 +13,7 @@ from array_api_compat import is_dask_array
 
 from cqs.backend.arrays import namespace_of
 from cqs.backend.dlpack import BORROWED_TENSORS
-from cqs.errors import BackendError, OptionError
+from cqs.errors import BackendError, OptionError, SourceError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
 from cqs.sources.files import output_path, refuse_pipe, refuse_url, unfinished_of
@@ -131,7 +131,11 @@ def _open_path(name: str, path: PathLike) -> Input:
     remedy = _OTHER_FORMATS.get(Path(path).suffix)
     if remedy is not None:
         raise OptionError.of(name, "be an array, a .npy file or a Zarr array", os.fspath(path), remedy)
-    return ZarrInput.open(path) if is_zarr_path(path) else NpyInput(path)
+    if is_zarr_path(path):
+        return ZarrInput.open(path)
+    if Path(path).suffix == ".unfinished":  # which has its full size, and zeros where nothing is written yet
+        raise SourceError(f"{path} is the output of a run that has not ended, or was broken off; run it again")
+    return NpyInput(path)
 
 
 @dataclass(frozen=True, slots=True)
