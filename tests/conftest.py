@@ -35,6 +35,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.ge
 
 os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, and not that of the current directory
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "12")  # their idle threads must not spin while other tests run
+if "PYTEST_XDIST_WORKER" in os.environ:
+    os.environ.pop("GLIBC_TUNABLES", None)  # of CI; they would add to the resident memory of a test's processes
 
 # Output must not depend on the terminal that the tests run in, nor on whether there is one
 os.environ["TERM"] = "xterm-256color"

@@ -12,6 +12,8 @@ from cqs.errors import DTypeError, OptionError
 from cqs.masks import SlidingWindow
 from cqs.scores import ALiBi, Relative
 
+pytestmark = pytest.mark.lengthy
+
 torch = pytest.importorskip("torch")
 
 N = 12
@@ -106,7 +108,6 @@ def test_second_derivatives_work_under_a_mode_that_makes_no_graph() -> None:
     torch.testing.assert_close(found, with_gradients(gradient, x))
 
 
-@pytest.mark.lengthy
 @pytest.mark.skipif(shutil.which("g++") is None, reason="Inductor needs a C++ compiler")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's own imports
 @pytest.mark.parametrize("name", ["scale", "dropout_p"])

@@ -8,6 +8,8 @@ from test_explorer_data import export
 
 import cqs
 
+pytestmark = pytest.mark.lengthy
+
 pytest_plugins = ["explorer_page"]
 keys = pytest.importorskip("selenium.webdriver.common.keys", reason='no Selenium: pip install "cqs-attention[test]"')
 Keys = keys.Keys
@@ -17,7 +19,6 @@ ALL = Keys.CONTROL + "a" + Keys.NULL  # selects the text of a field
 # ---- controls ----
 
 
-@pytest.mark.lengthy
 def test_every_control_works_by_mouse(page):
     page.open("W=8&worker=3&done=5&d=2")
     for name, change in {
@@ -79,7 +80,6 @@ def test_a_tile_that_is_cut_names_its_parts_and_its_stripes_choose_their_owners(
     assert page.text("tile").endswith("; computed in part.")
 
 
-@pytest.mark.lengthy
 def test_every_control_works_by_keyboard(page):
     page.open("W=8&worker=3&done=5&d=2")
     seen: list[str] = []
@@ -166,7 +166,6 @@ def test_a_button_that_looks_disabled_does_nothing(page):
     assert (page.state["done"], page.state["worker"]) == (20, 1)
 
 
-@pytest.mark.lengthy
 def test_it_plays_pauses_and_stops_at_the_end(page):
     page.open("W=7")
     page.at("play").click()
@@ -188,7 +187,6 @@ def test_a_link_ends_the_playing(page):
     assert (page.state["done"], page.state["isPlaying"]) == (5, False)
 
 
-@pytest.mark.lengthy
 def test_it_plays_calmly_where_less_motion_is_asked_for(page):
     page.emulate(calm=True).open("W=133")
     page.at("play").click()
@@ -227,7 +225,6 @@ def test_buttons_matrix_and_answer_fit_on_a_laptop_and_the_cursor_stays_in_sight
     assert _edge(page, "tile", "bottom") - _edge(page, "play", "top") <= 768
 
 
-@pytest.mark.lengthy
 @pytest.mark.parametrize("width", [320, 420, 900, 1200])
 def test_the_matrix_stays_in_place_while_one_steps(page, width):
     page.emulate(width, 800).open("W=133&mask=causal&done=0")

@@ -21,7 +21,7 @@ sys.path.insert(0, str(ROOT / "docs"))  # contains `building`
 
 from building.needs import is_there  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
+pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("default")]  # warnings of transformers are not errors
 TEXT = (ROOT / "LICENSE").read_text(encoding="utf-8")[:800]
 
 
@@ -67,7 +67,6 @@ def test_texts_of_different_lengths(name: str) -> None:
     near(found[is_text], expected[is_text])
 
 
-@pytest.mark.lengthy
 def test_a_translation() -> None:
     name = "google-t5/t5-small"
     model = loaded(name, "AutoModelForSeq2SeqLM")
@@ -80,7 +79,6 @@ def test_a_translation() -> None:
     assert text == "Das Haus ist wunderbar."
 
 
-@pytest.mark.lengthy
 def test_speech() -> None:
     model = loaded("openai/whisper-tiny")
     sound = torch.from_numpy(np.random.default_rng(0).standard_normal((1, 80, 3000), dtype=np.float32))
@@ -88,7 +86,6 @@ def test_speech() -> None:
     near(*by_both(model, lambda: model(input_features=sound, decoder_input_ids=start).last_hidden_state))
 
 
-@pytest.mark.lengthy
 def test_maps_are_the_weights_of_the_models_own_attention() -> None:
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     model, tokens = loaded(name, "AutoModelForCausalLM"), tokens_of(name, TEXT)

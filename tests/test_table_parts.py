@@ -15,6 +15,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from cqs.autograd import attention  # noqa: E402
 
+pytestmark = pytest.mark.lengthy
+
 N, LONG = 600, 1 << 17
 BY_PARTS = {  # shape of the table, and its term for a head and pairs
     "tokens": ((2, LONG), lambda x, h, i, j: x[h, i].sin() * x[h, j]),

@@ -26,6 +26,8 @@ from cqs.masks import (
     SlidingWindow,
 )
 
+pytestmark = pytest.mark.lengthy
+
 N = 16
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((3, 2, N, 4), np.float32)
