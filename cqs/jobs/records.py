@@ -112,11 +112,16 @@ def is_whole(path: Path, owner: str, is_read: bool = False) -> bool:
             has_all = set(archive.namelist()) == {_TILES, *(f"{name}.npy" for name in _ARRAYS)}
             return has_all and archive.comment == owner.encode() and not (is_read and archive.testzip())
     except (*_DAMAGED, OSError) as error:
-        # `zipfile` calls a file bad if its end cannot be read; EINVAL is for an offset before the file's start
-        cause = error.__context__ if isinstance(error, zipfile.BadZipFile) else error
-        if isinstance(cause, OSError) and cause is not handled and cause.errno != errno.EINVAL:
-            raise cause from None
+        if _is_of_disk(error):
+            raise
+        if error.__context__ is not handled and _is_of_disk(error.__context__):  # which `zipfile` calls a bad file
+            raise OSError(errno.EIO, "its end cannot be read", str(path)) from error
         return False
+
+
+def _is_of_disk(error: BaseException | None) -> bool:
+    """Whether reading has failed. EINVAL instead means that the archive points to before the start of the file."""
+    return isinstance(error, OSError) and error.errno != errno.EINVAL
 
 
 def _hash_of_tiles(task: Task) -> bytes:
