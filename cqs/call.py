@@ -179,7 +179,8 @@ def _begun(
     chosen = chosen_tasks(tasks, len(plan))
     if job is not None:
         _check_keeping(job, place.engine, out)
-    if is_run and isinstance(like, np.ndarray) and isinstance(place.engine, LocalEngine):
+    is_on_host = isinstance(like, np.ndarray) or (is_tensor(like) and like.is_cpu)
+    if is_run and is_on_host and isinstance(place.engine, LocalEngine):
         check_memory(plan.problem, place.memory, lambda: plan.projected_bytes, plan.setting.kernel == "reference")
     if job is None or not is_run:
         return place, plan, job, chosen

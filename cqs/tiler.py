@@ -47,7 +47,7 @@ class Tiler:
         Function that is called with every `cqs.events.Event`.
     keeps_rest : bool
         Whether to keep the rounding errors of the log-sum-exp, for a later `merge`. They take as much memory as it
-        does, which the plan does not count.
+        does, which the plan does not count. Otherwise, the `rest` of the result may be a broadcast 0.
 
     Notes
     -----
@@ -147,7 +147,10 @@ class Tiler:
             If a task is missing. The message names its first tile.
         """
         self._results.check_complete()
-        return Partial(self._output.finish(), *self._log_sums)
+        xp, (lse, rest) = self._xp, self._log_sums
+        if rest is None and lse is not None and not is_cupy(xp):  # `Partial` would allocate these zeros
+            rest = xp.broadcast_to(xp.zeros((), dtype=self._dtype, device=self._device), lse.shape)
+        return Partial(self._output.finish(), lse, rest)
 
     def _new_sums(self, is_in_place: bool) -> Sums:
         problem, merge = self._plan.problem, KERNELS[self._plan.setting.kernel].merge

@@ -130,3 +130,22 @@ def test_small_inputs_are_refused_if_the_output_or_the_scores_do_not_fit(monkeyp
         cqs.attention(q, k, v)
     with pytest.raises(BudgetError, match="`memory` must be given"):
         cqs.attention(*[q[:, :8000]] * 3, kernel="reference")
+
+
+def test_so_are_tensors_that_pytorch_computes_with(monkeypatch: pytest.MonkeyPatch) -> None:
+    x = pytest.importorskip("torch").ones(1, 8000, 2)
+    monkeypatch.setattr("cqs.call.total_memory", lambda: 128 << 20)
+    with pytest.raises(BudgetError, match="`memory` must be given"):
+        cqs.attention(x, x, x, kernel="reference")
+
+
+def test_a_log_sum_exp_that_takes_most_of_the_budget() -> None:
+    k = ones(16, 4, 2)
+    holds(forward(ones(16, 1 << 17, 2), k, k, return_lse=True), 14)
+
+
+@pytest.mark.lengthy
+def test_short_tiles_of_long_tables_that_entries_share() -> None:
+    q, k, table = ones(2, 16, 1, 4), ones(2, 16, 64_000, 4), ones(16, 64_000)
+    call = backward(q, k, bias=Relative(table), return_dbias=True, kernel="blockwise", workers=1000)
+    holds(partial(call, into=[np.empty_like(x) for x in (q, k, k, table)]), 6.7)
