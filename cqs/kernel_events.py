@@ -33,7 +33,7 @@ def _emitting(emit: Callable[[Event], object], task: int, bundle: Bundle, n_head
             if perf_counter() - last <= _BETWEEN_EVENTS:
                 return
             last, share = perf_counter(), min(n_done / max(n_heads * n_rows, 1), 1)  # rows may be computed twice
-        emit(TileAdvanced(task=task, start=start, n_rows=n_rows, n_columns=n_columns, share=share))
+        emit(TileAdvanced(task=task, start=perf_counter(), n_rows=n_rows, n_columns=n_columns, share=share))
 
     with watched_by(watch):
         yield

@@ -25,6 +25,7 @@ from cqs.events import (
     TaskDone,
     TaskRetried,
     TaskStarted,
+    TileAdvanced,
     TileDone,
 )
 
@@ -306,7 +307,7 @@ def _entry(event: Event, tid: int, zero: float) -> dict[str, Any]:
     args = {field.name: getattr(event, field.name) for field in fields(event) if field.name not in _NOT_ARGS}
     name = _LABELS.get(event.kind, event.name)
     entry = {"name": name, "cat": event.kind, "pid": _PID, "tid": tid, "ts": _microseconds(event.start - zero)}
-    if isinstance(event, (TaskStarted, TaskRetried)):
+    if isinstance(event, (TaskStarted, TaskRetried, TileAdvanced)):
         return entry | {"ph": "i", "s": "t", "args": args}
     return entry | {"ph": "X", "dur": _microseconds(event.stop - event.start), "args": args}
 

@@ -234,7 +234,25 @@ def test_a_timeline_draws_what_was_recorded() -> None:
     assert {text.get_text() for text in ax.get_legend().get_texts()} >= {"TileDone", "BytesRead", "ResultMerged"}
 
 
+def test_a_timeline_draws_an_inner_span_on_top_even_if_its_kind_comes_first() -> None:
+    pytest.importorskip("matplotlib")
+    spans = [kind(task=0, start=a, stop=b) for kind, a, b in [(Event, 0, 1), (TaskDone, 2, 9), (Event, 3, 5)]]
+    ax = cqs.plot.timeline(spans)
+    _, inner, outer = ax.patches
+    assert outer.zorder < inner.zorder < ax.texts[0].zorder
+
+
 # traces
+
+
+def test_the_advances_of_a_kernel_call_are_instants(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.kernel_events._BETWEEN_EVENTS", -1)
+    x = np.ones((1, 1100, 2), np.float32)
+    with TraceFile(tmp_path / "trace.json") as trace:
+        cqs.attention(x, x, x, workers=1, kernel="blockwise", on_event=trace)
+    advances = [entry for entry in read(tmp_path / "trace.json") if entry.get("cat") == "TileAdvanced"]
+    assert [entry["ph"] for entry in advances] == ["i"] * 3
+    assert advances[0]["ts"] < advances[1]["ts"] < advances[2]["ts"]
 
 
 def read(path: Path) -> list[dict[str, Any]]:

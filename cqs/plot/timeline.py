@@ -65,7 +65,7 @@ def timeline(spans: Iterable[Span], ax: Any = None) -> Any:
     for number, kind in enumerate(kinds):
         of_kind = [bar for bar in placed if str(bar[0].kind) == kind]
         colour, hatch = KINDS[number % len(KINDS)], _HATCHES[number % len(KINDS)]
-        ax.barh(
+        bars = ax.barh(
             [lanes.index(str(span.lane)) for span, _, _ in of_kind],
             [span.stop - span.start for span, _, _ in of_kind],
             left=[span.start - zero for span, _, _ in of_kind],
@@ -73,7 +73,8 @@ def timeline(spans: Iterable[Span], ax: Any = None) -> Any:
             linewidth=[0.5 * (span.stop - span.start >= _LEAST_EDGED * end) for span, _, _ in of_kind],
             **{"label": kind, "facecolor": colour, "hatch": hatch, "edgecolor": "white", "snap": False},
         )
-        for span, _, is_leaf in of_kind:
+        for bar, (span, depth, is_leaf) in zip(bars, of_kind, strict=True):
+            bar.set_zorder(1 + depth / len(placed))  # above the bars that contain it, and below all text
             if is_leaf and span.stop - span.start >= _LEAST_NAMED * end:
                 _write_name(
                     ax, str(span.name), (span.start + span.stop) / 2 - zero, lanes.index(str(span.lane)), colour
