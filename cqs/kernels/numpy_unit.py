@@ -3,7 +3,8 @@
 There are two methods. The *optimistic* one exponentiates scores as they are, without subtracting a row maximum or
 rescaling earlier sums. It is as exact as the other, unless an exponential overflows or the sum of a row is small, which
 the sums show. In that case the unit is computed again with the usual *running maximum*. Rows that were exact keep their
-bits, so that batch entries which share a unit do not affect each other.
+bits, so that batch entries which share a unit do not affect each other. But if the first of several blocks already
+fails, all rows take the second method, which saves a pass.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -132,7 +132,8 @@ def attention_map(
 
     *Numerics.* Scores are computed again, so for scores of size s, weights have an error of s units in the last place.
     With scores in the millions, rows of float32 may be far from summing to 1. Compiled loops give NaN for a weight
-    above e^41, as from a wrong `lse`. In a row whose `lse` is NaN, they give 0 for scores of -inf.
+    above e^41, as from a wrong `lse`. In a row whose `lse` is NaN, they give 0 for scores of -inf, or near
+    the lowest number.
 
     *Determinism.* A given plan yields a bitwise identical map for any number of threads and any order of tasks.
 

@@ -125,7 +125,7 @@ def choose_workers(least: int, most: int) -> int:
 
     A worker holds the fraction m / W of the sequence, which is at least 1 / sqrt(W). The best W has a small
     overhead m / sqrt(W). It is the largest W with a perfect cover or, if there is none in the range, the best of its
-    256 largest numbers (16 if `most` > 1100, since each of their covers takes tenths of a second).
+    256 largest numbers (16 if `most` > 1100, since each of their covers may take a second or two).
 
     Parameters
     ----------
