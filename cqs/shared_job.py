@@ -10,6 +10,7 @@ from cqs.call import prepare_call
 from cqs.engines import Engine
 from cqs.errors import OptionError, refuse_unknown
 from cqs.events import Emit
+from cqs.graphs import untraced
 from cqs.masks import Mask
 from cqs.progress import Progress, counting, reporting
 from cqs.scores import ALiBi, Relative
@@ -20,6 +21,7 @@ from cqs.worker import Worker
 __all__ = ["work"]
 
 
+@untraced
 def work(
     q: InputLike,
     k: InputLike,

@@ -303,3 +303,11 @@ def test_an_axis_of_two_tokens_is_not_summed(shape: tuple[int, int]) -> None:
     results = cqs.attention(q, k, v, bias=bias, return_lse=True)
     found = cqs.attention_backward(dout, q, k, v, *results, bias=bias, workers=3, return_dbias=True)
     assert_exact_gradients(found, dout, q, k, v, bias=bias)
+
+
+def test_the_gradient_may_go_into_a_matrix_of_numpy() -> None:
+    x = np.random.default_rng(0).standard_normal((2, 8, 8))
+    arguments = x, x, x, x, *cqs.attention(x, x, x, bias=x[0], return_lse=True)
+    into = *np.empty((3, 2, 8, 8)), np.empty((8, 8)).view(np.matrix)
+    cqs.attention_backward(*arguments, bias=x[0], return_dbias=True, into=into)
+    np.testing.assert_array_equal(into[3], cqs.attention_backward(*arguments, bias=x[0], return_dbias=True)[3])

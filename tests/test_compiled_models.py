@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable
 from io import BytesIO
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -341,3 +342,8 @@ def test_the_gradient_of_transposed_sinks_has_the_strides_that_inductor_is_told(
     x, sinks = numbers(2, 3, 10, 8), numbers(3, 2).T
     (gradient,) = torch.autograd.grad(operators.attend(x, x, x, sink_logits=sinks).sum(), sinks)
     assert gradient.is_contiguous()
+
+
+def test_a_compiled_function_may_work_on_a_job(job: Path) -> None:
+    n_missing = torch.compile(lambda x: cqs.work(x, x, x, workers=3, job=job, tasks=[0]), backend="eager")
+    assert n_missing(torch.ones(2, 30, 8)) == 2
