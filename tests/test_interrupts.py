@@ -5,9 +5,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from systems import needs_unix
+
+import cqs
 
 SCRIPT = """
 import signal, sys, threading
@@ -48,6 +52,13 @@ def test_a_long_task_is_left_soon_and_no_output_is_there(what: str, workers: int
     out, err = process.communicate(timeout=10)  # whole tasks take minutes
     assert out == "interrupted []\n", err
     assert not (tmp_path / "out.npy").exists()
+
+
+def test_array_code_can_stop_between_any_two_blocks_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.kernels.blockwise.raise_if_stopped", check := Mock())
+    k = np.ones((1, 5 * 1024, 2), np.float32)
+    cqs.attention(k[:, :512], k, k, workers=1, kernel="blockwise")
+    assert check.call_count >= 5
 
 
 _IMPORTS = """

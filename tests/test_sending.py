@@ -204,10 +204,10 @@ def test_keys_that_batch_entries_and_heads_share_are_sent_once() -> None:
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("order", [(3, 2, 1, 0), (0, 2, 1, 3), (0, 1, 3, 2)], ids=str)
 def test_arrays_of_any_layout_give_the_same_bits_in_another_process(kernel: str, order: tuple[int, ...]) -> None:
-    if np.lib.NumpyVersion(np.__version__) < "2.3.0" and order[0] == 3 and kernel in ("blockwise", "reference"):
-        pytest.skip("this NumPy multiplies such matrices without BLAS, and their copies with it")
     x = [x.transpose(order).copy().transpose(order) for x in inputs()]
     sent_by(cqs.attention, *x, workers=7, kernel=kernel)
+    for T, S, D in (1, 500, 32), (1, 500, 8), (40, 40, 32):  # BLAS has other code for vectors and small matrices
+        sent_by(cqs.attention, x[0][..., :T, :D], x[1][..., :S, :D], x[2][..., :S, :D], workers=3, kernel=kernel)
 
 
 def test_the_worker_of_a_task_runs_its_parts_and_refuses_other_tasks() -> None:

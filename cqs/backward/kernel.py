@@ -115,6 +115,7 @@ def differentiate(
         lse, delta = lse_of_rows[..., window, None], rows.delta[..., window, None]
         scaled = q * for_q
         for pieces in column_blocks(region, block, most_columns):
+            raise_if_stopped()
             places = in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks])
             k, v = arrays.keys(chunks, places, q)
             scores = arrays.scores(scaled, k, for_scores, region)  # (*, rows, columns)

@@ -118,6 +118,7 @@ class _SummingWorker(GradientWorker):
                 continue
             q, dout = (arrays.converted(x[..., window, :], dtype) for x in (rows.q, rows.dout))
             for pieces in column_blocks(region, block, most_columns):
+                raise_if_stopped()
                 k, v = arrays.keys(chunks, in_chunks(pieces, [chunk.k.shape[-2] for chunk in chunks]), q)
                 scores = arrays.scores(q * for_q, k, for_scores, region)
                 region.change(xp, scores, block, pieces)

@@ -8,6 +8,7 @@ import numpy as np
 from cqs.backend.arrays import concat_rows, dtype_of, is_numpy, is_on_gpu, namespace_of
 from cqs.backend.threads import advance, raise_if_stopped
 from cqs.kernels.blocks import column_blocks, in_chunks, split_scale
+from cqs.kernels.contiguous import converted
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.reference import softmax_parts
 from cqs.kernels.region import Region
@@ -82,11 +83,12 @@ def _attend_into(
     for rows in even_cuts(q.shape[-2], most_rows):
         raise_if_stopped()
         block = slice(rows.start, rows.stop)
-        q_rows = xp.astype(q[..., block, :], dtype, copy=False) * for_q
+        q_rows = converted(xp, q[..., block, :], dtype) * for_q
         waiting: list[Partial] = []  # after n blocks, one result for each binary digit 1 of n
         for n, pieces in enumerate(column_blocks(region, rows, most_columns), 1):
-            k = xp.astype(_gather(xp, [chunk.k for chunk in chunks], pieces), dtype)
-            v = xp.astype(_gather(xp, [chunk.v for chunk in chunks], pieces), dtype)
+            raise_if_stopped()
+            k = converted(xp, _gather(xp, [chunk.k for chunk in chunks], pieces), dtype, copy=True)
+            v = converted(xp, _gather(xp, [chunk.v for chunk in chunks], pieces), dtype, copy=True)
             waiting.append(_attend_block(xp, q_rows, KeyChunk(k, v), for_scores, region, rows, pieces))
             _merge_last(xp, waiting, n.bit_count())
         if waiting:

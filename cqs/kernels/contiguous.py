@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from cqs.storage import Storage, storage_of
-from cqs.types import Floats
+from cqs.types import Array, DType, Floats, Namespace
 
-__all__ = ["concatenated", "is_blasable"]
+__all__ = ["concatenated", "converted", "is_blasable"]
 
 _NARROW = 8  # columns; OpenBLAS multiplies vectors with such matrices by other code if their rows have no gaps
 _STRIP = 8  # columns; a set of the L1 cache has at least so many lines
@@ -21,6 +21,13 @@ def is_blasable(matrices: Floats) -> bool:
     most = width if width <= _NARROW else 2**31 - 1  # BLAS counts in 32 bits
     is_row = row % size == 0 and width <= row // size <= most
     return matrices.flags.aligned and matrices.strides[-1] == size and is_row
+
+
+def converted(xp: Namespace, x: Array, dtype: DType, *, copy: bool = False) -> Array:
+    """Return matrices of any library in a dtype, and NumPy's with contiguous rows. `copy` is as in `astype`."""
+    if not isinstance(x, np.ndarray):
+        return xp.astype(x, dtype, copy=copy)
+    return x if not copy and x.dtype == dtype and is_blasable(x) else concatenated([x], np.empty(x.shape, dtype))
 
 
 def concatenated(parts: Sequence[Floats], out: Floats) -> Floats:

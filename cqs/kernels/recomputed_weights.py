@@ -7,7 +7,7 @@ import numpy as np
 from cqs.backend.arrays import concat_rows, is_numpy, namespace_of
 from cqs.backend.workspace import Workspace
 from cqs.kernels.blocks import sparse_rows
-from cqs.kernels.contiguous import concatenated, is_blasable
+from cqs.kernels.contiguous import concatenated, converted
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.hidden import Hidden, hide
 from cqs.kernels.region import Region
@@ -80,10 +80,8 @@ class Blocks:
         return weighted_sum(self._xp, weights, values, visible)
 
     def converted(self, x: Array, dtype: DType) -> Array:
-        """Return matrices in a dtype. NumPy's get contiguous rows: in other layouts, products round differently."""
-        if not self._is_numpy:
-            return self._xp.astype(x, dtype, copy=False)
-        return x if x.dtype == dtype and is_blasable(x) else concatenated([x], np.empty(x.shape, dtype))
+        """Return matrices in a dtype, and in a layout that does not change how products round."""
+        return converted(self._xp, x, dtype)
 
     def joined(self, name: str, arrays: Sequence[Array], places: Sequence[tuple[int, range]], dtype: DType) -> Array:
         """Concatenate rows of arrays and convert them to a dtype.

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from cqs.backend.arrays import concat_rows, dtype_of, namespace_of
+from cqs.kernels.contiguous import converted
 from cqs.kernels.contract import KeyChunk
 from cqs.kernels.region import Region
 from cqs.kernels.weighted_sum import weighted_sum
@@ -29,9 +30,9 @@ def attend(
     """
     xp = namespace_of(q=q)
     dtype = dtype_of(xp, DTYPES[dtype_name(q)].accumulator)
-    q = xp.astype(q, dtype)
-    k = xp.astype(concat_rows(xp, [chunk.k for chunk in chunks]), dtype)
-    v = xp.astype(concat_rows(xp, [chunk.v for chunk in chunks]), dtype)
+    q = converted(xp, q, dtype, copy=True)
+    k = converted(xp, concat_rows(xp, [chunk.k for chunk in chunks]), dtype, copy=True)
+    v = converted(xp, concat_rows(xp, [chunk.v for chunk in chunks]), dtype, copy=True)
     *batch, H, T, D = q.shape
     *_, G, S, E = v.shape
 

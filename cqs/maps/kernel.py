@@ -124,6 +124,7 @@ def _sum_stack(stack: MapArrays, scale: float, region: Region, block_bytes: int,
         matrices = matrices_of(h // g, t, region.n_columns) if is_numpy(xp) else (1, h // g * t)
         of_key_heads = xp.reshape(scaled, (*batch, g, *matrices, D))
         for pieces in column_blocks(region, block, most[1]):
+            raise_if_stopped()
             k = arrays.joined("k", keys, in_chunks(pieces, [x.shape[-2] for x in keys]), dtype)
             scores = arrays.scores(of_key_heads, k[..., None, :, :], for_scores, region)
             scores = xp.reshape(scores, (*batch, h, t, k.shape[-2]))
