@@ -60,6 +60,15 @@ def test_an_unfinished_output_is_refused_whatever_the_consolidated_metadata_says
         cqs.attention(X, opened(group), X)
 
 
+def test_a_store_may_grow_but_not_be_rewritten_with_other_chunks(opened: Any, group: Path) -> None:
+    lazy, dataset = opened(group), xr.Dataset({"x": (("head", "token", "width"), X)})
+    dataset.to_zarr(group, append_dim="token")
+    np.testing.assert_array_equal(cqs.attention(X, lazy, X, workers=7), cqs.attention(X, X, X, workers=7))
+    dataset.to_zarr(group, mode="w", encoding={"x": {"chunks": (2, 25, 8)}})
+    with pytest.raises(SourceError, match="`k` was resized or replaced since it was opened"):
+        cqs.attention(X, lazy, X)
+
+
 def test_an_array_that_was_moved_is_not_read_as_its_fill_value(opened: Any, group: Path) -> None:
     here, elsewhere = opened(group), sent(opened(group))
     (group / "x").rename(group / "y")

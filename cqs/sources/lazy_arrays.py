@@ -15,10 +15,10 @@ import numpy as np
 from cqs.errors import OptionError, SourceError
 from cqs.sources.files import changed_error
 from cqs.sources.zarr_stores import (
-    current_of,
     directory_of,
     is_outdated,
     is_zarr,
+    read_again,
     refuse_absent,
     refuse_incomplete,
     to_send,
@@ -103,13 +103,13 @@ class Stores:
 
     @classmethod
     def of(cls, sources: Sequence[Any], name: str) -> Self | None:
-        """Check the Zarr arrays among some `sources_of` by `refuse_incomplete`. None if there are none to check."""
+        """Check that the Zarr arrays among some `sources_of` are complete and not replaced. None if there are none."""
         arrays = list(filter(is_zarr, sources))
         if not arrays or is_outdated(sys.modules["zarr"]):
             return None
 
         def is_found(array: Any) -> bool:
-            current = current_of(array, name)
+            current = read_again(array, name, may_grow=True)
             refuse_incomplete(array, current, name)
             return current is not array
 

@@ -118,8 +118,8 @@ def current_of(array: Any, name: str) -> Any:
         raise SourceError(f"`{name}` cannot be read: {reason_in(error)}; run again") from error
 
 
-def read_again(array: Any, name: str) -> Any:
-    """Return what `current_of` does, for an array that cqs itself reads or writes.
+def read_again(array: Any, name: str, *, may_grow: bool = False) -> Any:
+    """Return what `current_of` does, for an array that is read or written. If it `may_grow`, appending is no change.
 
     Raises
     ------
@@ -127,7 +127,10 @@ def read_again(array: Any, name: str) -> Any:
         If other metadata has changed: Zarr would read wrong numbers, and write the old metadata with any attribute.
     """
     current = current_of(array, name)
-    if _description(current) != _description(array):
+    now, before = _description(current), _description(array)
+    if may_grow:
+        now["shape"] = [*map(min, now["shape"], before["shape"])]
+    if now != before:
         remedy = "open it again, without consolidated metadata"
         raise SourceError(f"`{name}` was resized or replaced since it was opened; {remedy}")
     return current
