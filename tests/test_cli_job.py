@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
 import numpy as np
 import pytest
 from command_line import Run
@@ -43,6 +44,16 @@ def test_verify_checks_the_borders_of_a_job(cli: Run) -> None:
     np.save("out.npy", out)
     assert [cli(line)[0] for line in (verify, f"{verify} --job run.job")] == [0, 1]
     assert "`--job` must be the directory of a job, got typo.job" in cli(f"{verify} --job typo.job")[2]
+
+
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize("how", ["--backend cupy --kernel gemm", "--memory 2MiB"])
+def test_verify_takes_a_job_that_could_not_be_continued(how: str, cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert cli(f"{RUN} -o out.npy --softcap 5 --job run.job {how}")[0] == 0
+    monkeypatch.setattr("os.access", lambda path, mode: not mode & os.W_OK)
+    verify = "verify q.npy k.npy v.npy out.npy --rows 8 --job run.job"
+    assert cli(f"{verify} --softcap 5")[0] == 0
+    assert "must be of this call" in cli(verify)[2]
 
 
 def test_a_job_says_how_far_it_has_come(cli: Run) -> None:

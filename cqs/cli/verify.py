@@ -21,11 +21,14 @@ from cqs.cli.streams import print_remark
 from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
+from cqs.jobs.identity import identity_of
+from cqs.jobs.job import check_identity
 from cqs.kernels import KERNELS
 from cqs.oracle.hints import hints_of_axes
 from cqs.oracle.judging import Deviation
 from cqs.progress import progress_bar
-from cqs.schedule import Plan
+from cqs.schedule import Plan, Scheduler
+from cqs.scores import Scores
 from cqs.sources import NOWHERE
 from cqs.sources.overlap import is_same_file
 from cqs.sources.tokens_first import TokensFirst
@@ -75,7 +78,7 @@ def add_parser(parsers: Parsers) -> None:
     of_run = parser.add_argument_group("options of the run, which only tell where its borders were")
     of_run.add_argument("--memory", metavar="BYTES", help="budget of the run; checking takes about 130 MiB at most")
     add_common(of_run, "workers", "strategy", "kernel", "threads")
-    of_run.add_argument("--job", type=path, metavar="DIR", help="job of the run; it is only read")
+    of_run.add_argument("--job", type=path, metavar="DIR", help="job of the run, in place of the others; only read")
     add_choices(parser)
     parser.set_defaults(command=command, backend=None, devices=None)
 
@@ -166,11 +169,11 @@ def _rows(text: str) -> int | None:
 def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, Any]]:
     """Return the plan of a run with these options, and its mask and score arguments."""
     q, k, v = inputs
-    if args.job is not None:
-        opened_job("--job", args.job)  # `cqs.plan` would take a wrong path for a new job
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
-    of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel", "job")}
+    if args.job is not None:
+        return _plan_of_job(args.job, inputs, choice), choice
+    of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel")}
     if args.kernel in KERNELS and not KERNELS[args.kernel].takes(np):  # there may be no GPU here to plan for
         of_run["kernel"] = "auto"
     plan_of = partial(cqs.plan, q, k, v, **choice, **of_run, engine=engine_of(args))
@@ -179,6 +182,14 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
         return plan_of(out=TokensFirst() if args.tokens_first else NOWHERE), choice  # planned like a .npy file
     with TemporaryDirectory() as folder:
         return plan_of(out=os.path.join(folder, "out.zarr")), choice
+
+
+def _plan_of_job(job: str, inputs: Any, choice: dict[str, Any]) -> Plan:
+    """Return a plan with the tasks of a job, even if that is read-only or its kernel is missing here."""
+    (_, begun), problem = opened_job("--job", job), cqs.plan(*inputs, **choice, workers=1).problem
+    scores = Scores.of(problem, np.empty(0), choice.get("softcap"), choice.get("bias"))
+    check_identity(identity_of(problem, scores, reads=False), begun)
+    return Scheduler().plan_cut(problem, begun.cut)
 
 
 def verification_json(verification: Verification) -> dict[str, object]:

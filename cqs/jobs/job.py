@@ -20,7 +20,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import Scores
 from cqs.sources import InputSource, like_of
 
-__all__ = ["Job"]
+__all__ = ["Job", "check_identity"]
 
 _INPUTS = ("q", "k", "v")
 
@@ -69,7 +69,7 @@ class Job:
         directory = JobDirectory(path)
         directory.check_place()
         job = cls(directory, identity_of(problem, scores, reads=is_run), source, directory.manifest())
-        job._check_identity()
+        check_identity(job.identity, job.manifest)
         return job
 
     def kernel(self, name: str, on_gpu: bool, is_run: bool) -> str:
@@ -140,7 +140,7 @@ class Job:
         manifest = Manifest(self.identity, inputs, len(plan), plan.setting.kernel, plan.cut)
         begun = self.directory.create(earlier or manifest)
         job = replace(self, manifest=begun)
-        job._check_identity()
+        check_identity(job.identity, begun)
         for name in _INPUTS:
             if begun.inputs[name]["sha256"] != inputs[name]["sha256"]:
                 rule = f"be of this call: it was started with another `{name}`"
@@ -163,11 +163,12 @@ class Job:
         memory = sys.maxsize if setting.memory is None or setting.devices else setting.memory
         return {"sha256": contents_of(x, memory - setting.read_bytes - setting.cached_bytes), "file": file}
 
-    def _check_identity(self) -> None:
-        begun = self.identity if self.manifest is None else self.manifest.identity
-        for name, ours, theirs in differences(self.identity, begun):
-            rule = f"be of this call: it was started with `{name}` {theirs}"
-            raise OptionError.of("job", rule, ours, "make the same call, or start another job")
+
+def check_identity(identity: dict[str, Any], begun: Manifest | None) -> None:
+    """Raise an `OptionError` if a job was begun by another call than that of an `identity_of`."""
+    for name, ours, theirs in differences(identity, identity if begun is None else begun.identity):
+        rule = f"be of this call: it was started with `{name}` {theirs}"
+        raise OptionError.of("job", rule, ours, "make the same call, or start another job")
 
 
 def _same(name: str, requested: Any, begun: Any) -> Any:
