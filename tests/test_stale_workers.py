@@ -37,6 +37,14 @@ def test_an_edited_cell_is_noticed(name: str) -> None:
         assert "another definition of `near`" in difference_in_globals(samples, defined(name, CELL.replace(*edit)))
 
 
+def test_so_is_either_of_two_lambdas() -> None:
+    cell = "low, high = lambda i: i > 1, lambda i: i < 2\ndef both(i): return low(i) & high(i)"
+    samples = samples_of(defined("both", cell))
+    assert difference_in_globals(samples, defined("both", cell)) is None
+    for number in "12":
+        assert "`<lambda>`" in difference_in_globals(samples, defined("both", cell.replace(number, "3")))
+
+
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 def test_a_function_may_hold_a_sparse_tensor() -> None:
     edges = pytest.importorskip("torch").eye(3).to_sparse()

@@ -62,7 +62,8 @@ def samples_of(functions: Iterable[object]) -> Samples:
     samples = globals_of(found := _with_helpers(functions))
     for function in found:
         checksum = crc32(ascii([_form_of(x) for x in (function.__code__, *_defaults(function))]).encode())
-        samples[function.__qualname__, _DEFINITION] = _Sample(str(checksum))
+        names = function.__qualname__, _DEFINITION  # which all lambdas share
+        samples[names] = _Sample(f"{samples.get(names, _Sample('')).text} {checksum}")
     return samples
 
 
