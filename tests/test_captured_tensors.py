@@ -364,3 +364,17 @@ def test_a_weight_that_a_hook_stores_in_each_call_is_not_that_of_another_thread(
 def test_threads_need_not_take_turns_for_a_function_that_stores_nothing() -> None:
     q, k, v = inputs()
     assert not Uses(Model().score_mod(), q, AttentionProblem.of(q, k, v)).stores
+
+
+def test_a_checkpointed_layer_may_clamp_its_temperature_in_place() -> None:
+    from torch.utils.checkpoint import checkpoint
+
+    x, temperature = torch.linspace(-1, 1, 80).reshape(1, 2, 10, 4), torch.tensor(0.7, requires_grad=True)
+
+    def layer(x: torch.Tensor) -> torch.Tensor:
+        with torch.no_grad():
+            temperature.clamp_(0.01, 0.5)
+        return attention(x, x, x, score_mod=lambda score, *_: score / temperature)
+
+    found = torch.autograd.grad(checkpoint(layer, x, use_reentrant=False).square().sum(), temperature)
+    assert found == torch.autograd.grad(layer(x).square().sum(), temperature)

@@ -202,3 +202,11 @@ def test_an_expanded_mask_beside_is_causal_is_not_written_out() -> None:
     with patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
         torch.testing.assert_close(ours(x, x, x, mask, is_causal=True), theirs(x, x, x, mask.tril()))
     assert attention.call_args.kwargs["bias"].stride() == (0, 0, 1)
+
+
+def test_a_bias_that_was_cached_during_validation_serves_in_training() -> None:
+    x = torch.linspace(-1, 1, 80).reshape(1, 2, 10, 4).requires_grad_()
+    with torch.inference_mode():
+        cached = torch.eye(10).expand(2, 10, 10)
+    outs = (ours(x, x, x, bias) for bias in (cached, cached.clone()))
+    assert torch.equal(*(torch.autograd.grad(out.sum(), x)[0] for out in outs))

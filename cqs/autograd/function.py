@@ -183,8 +183,8 @@ class Attention(_Function):
         (out, lse, wide), (x,) = output, _grouped(arguments, Inputs)
         if wide is not None:
             ctx.mark_non_differentiable(wide)
-        if is_tensor(x.mask) and x.mask.is_inference() and any(ctx.needs_input_grad):  # which cannot be saved
-            x = x._replace(mask=unexpanded(x.mask).clone().expand(x.mask.shape))
+        if any(ctx.needs_input_grad):
+            x = x._replace(mask=_savable(x.mask), bias=_savable(x.bias))
         _keep(ctx, x, results=Forward(out if wide is None else wide, lse))
 
     @staticmethod
@@ -315,6 +315,11 @@ class RoundingErrors(_Function):
         """Compute them; see `cqs.second_pass.lse_rounding`."""
         x = Inputs(*inputs)
         return (rest_of(lse, x.q, x.k, *options.of_pass(x)),)
+
+
+def _savable(x: Any) -> Any:
+    """Copy a tensor that was made in inference mode, which cannot be saved. Return anything else as it is."""
+    return unexpanded(x).clone().expand(x.shape) if is_tensor(x) and x.is_inference() else x
 
 
 def _keep(ctx: Any, arguments: Sequence[Any], results: Sequence[Array] = ()) -> None:
