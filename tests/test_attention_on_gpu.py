@@ -238,6 +238,17 @@ def test_a_function_for_cupy_is_checked_if_inputs_are_on_the_host(cupy: ModuleTy
     assert_exact(cqs.attention(*x, backend="cupy", score_mod=lambda s, b, h, i, j: cupy.tanh(s)), *x, softcap=1.0)
 
 
+def test_an_inverted_bool_is_noticed_after_the_head_has_met_an_array(cupy: ModuleType) -> None:
+    with pytest.raises(OptionError, match="must not use `~` on comparisons"):
+        cqs.attention(*inputs("float32", 20), backend="cupy", score_mod=lambda s, b, h, i, j: s / (h + 1) * ~(h == 0))
+
+
+def test_a_function_of_pytorch_is_told_to_use_those_of_cupy(cupy: ModuleType) -> None:
+    torch = pytest.importorskip("torch")
+    with pytest.raises(OptionError, match=r"as `cupy\.tanh`"):
+        cqs.attention(*inputs("float32", 20), backend="cupy", score_mod=lambda s, b, h, i, j: torch.tanh(s))
+
+
 @pytest.mark.parametrize(("T", "S", "memory"), [(2048, 16, "22 MiB"), (1, 4096, "8 MiB")])
 def test_copies_of_transposed_arrays_count_in_a_budget(cupy: ModuleType, T: int, S: int, memory: str) -> None:
     q, k = (cupy.ones((8, 128, n), "float32").transpose(0, 2, 1) for n in (T, S))

@@ -74,6 +74,6 @@ def as_tensor(x: Any) -> Any:
     torch: Any = import_module("torch")  # which a worker process may not have imported yet
     if isinstance(x, torch.Tensor):
         return x
-    if is_cupy_array(x) and not torch.cuda.is_available():  # PyTorch would fail, too, but never free the array
-        raise RuntimeError("PyTorch cannot view an array of CuPy without CUDA")
-    return torch.asarray(x, device=None if is_cupy_array(x) else "cpu")  # whatever the default device is
+    if is_cupy_array(x):  # `torch.asarray` would fail, too, but might never free the array
+        raise RuntimeError("a function gets no tensors where CuPy computes")
+    return torch.asarray(x, device="cpu")  # whatever the default device is

@@ -23,7 +23,16 @@ class _InvertedError(Exception):
     """`~` was used on what a comparison of whole numbers returned."""
 
 
-class _Number(int):
+class _Scalar:
+    """A number that meets arrays as a plain one. CuPy refuses subclasses of `int` and `float`."""
+
+    def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
+        """Compute with plain numbers."""
+        plain = (x.real if isinstance(x, _Number | _Fraction) else x for x in operands)
+        return getattr(ufunc, method)(*plain, **options)
+
+
+class _Number(_Scalar, int):
     """A whole number, whose comparisons notice `~`."""
 
 
@@ -34,7 +43,7 @@ class _Truth(_Number):
         raise _InvertedError
 
 
-class _Fraction(float):
+class _Fraction(_Scalar, float):
     """A quotient of whole numbers, whose comparisons notice `~`."""
 
 

@@ -42,6 +42,8 @@ def of_arrays(name: str, rule: str) -> Iterator[None]:
         )
         if any(message in str(error) for message in _MIXED):
             remedy = "a mask is computed by NumPy, and scores by CuPy: move its tables by `x.get()` or `cupy.asarray`"
+        if "must be Tensor, not" in str(error):
+            remedy = "PyTorch's functions need tensors. Where CuPy computes the scores, use its own, as `cupy.tanh`"
         if "Tracer" in type(error).__name__:
             remedy = "it must not use what JAX traces: make its tables by NumPy, or give an array of all pairs"
         raise OptionError.of(name, rule, f"{type(error).__name__}: {error}", remedy) from error

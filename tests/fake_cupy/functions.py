@@ -53,6 +53,9 @@ def operate(name: str, arrays: tuple[Any, ...]) -> Any:
     for other in arrays[1:]:
         if not isinstance(other, _ndarray() | np.ndarray | np.generic | int | float | complex):
             return NotImplemented
+        is_derived = isinstance(other, int | float) and type(other) not in (bool, int, float, np.float64)
+        if is_derived and not hasattr(other, "__array_ufunc__"):
+            raise TypeError(f"Unsupported type {type(other)}")
     is_in_place = name[2] == "i" and name not in ("__invert__",)
     return call(name.strip("_"), _operator(name), arrays, {}, written=(0,) if is_in_place else ())
 
