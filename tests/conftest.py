@@ -18,7 +18,7 @@ from fake_cupy import Machine, install
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from threadpoolctl import ThreadpoolController
-from time_limit import pytest_addoption, pytest_configure  # noqa: F401
+from time_limit import defer_most, pytest_addoption, pytest_configure  # noqa: F401
 
 import cqs
 from cqs.cli import main
@@ -92,6 +92,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for item, set_of_numbers in zip(own, numbers, strict=True):
             if sum(set_of_numbers) % n != 0:
                 item.add_marker(pytest.mark.slow)
+        if own[0].get_closest_marker("lengthy_in_part") is not None:
+            defer_most(own)
 
 
 def _numbers(items: list[pytest.Function]) -> list[list[int]]:

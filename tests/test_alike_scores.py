@@ -41,6 +41,7 @@ def error_of(out: Any, v: np.ndarray) -> float:
 @pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16"])
 @pytest.mark.parametrize("score", SCORES)
 @pytest.mark.parametrize("kernel", ON_NUMPY)
+@pytest.mark.lengthy_in_part
 def test_more_workers_are_as_exact_as_one(kernel: str, score: float, dtype: str) -> None:
     q, k, v = alike(score, DTYPES[dtype])
     eps = 2.0**-7 if dtype == "bfloat16" else float(np.finfo(dtype).eps)
@@ -121,6 +122,7 @@ ROADS: dict[str, Any] = {
 
 @pytest.mark.parametrize("workers", [7, 31])
 @pytest.mark.parametrize("road", ROADS)
+@pytest.mark.lengthy_in_part
 def test_wherever_results_are_summed_up(qkv: tuple[np.ndarray, ...], road: str, workers: int) -> None:
     assert_mean(cqs.attention(*qkv, scale=1.0, workers=workers, **ROADS[road]()), qkv[2])
 

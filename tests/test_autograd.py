@@ -26,6 +26,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
+@pytest.mark.lengthy_in_part
 def test_gradients_are_those_of_finite_differences(options: dict[str, Any]) -> None:
     torch.manual_seed(0)
     q, k, v = (torch.randn(h, 5, 3, dtype=torch.float64, requires_grad=True) for h in (4, 2, 2))

@@ -100,6 +100,7 @@ def test_no_more_is_held_than_projected(
     ],
     ids=["results", "sums", "blocks"],
 )
+@pytest.mark.lengthy_in_part
 def test_not_much_more_is_projected_than_held(shapes: list[tuple[int, ...]], options: dict[str, Any]) -> None:
     dout, q, k, v = drawn(*shapes)
     lse = np.zeros(q.shape[:2], np.float32)
@@ -150,6 +151,7 @@ def test_a_bias_is_projected_about_as_it_is_held(workers: int, lead: tuple[int, 
 
 
 @pytest.mark.parametrize("memory", ["6 MiB", "8 MiB", "16 MiB", "1 GiB"])
+@pytest.mark.lengthy_in_part
 def test_gradients_under_a_budget_are_exact(memory: str) -> None:
     q, k, v, dout = drawn((4, 900, 24), (2, 900, 24), (2, 900, 16), (4, 900, 16))
     out, lse = cqs.attention(q, k, v, is_causal=True, return_lse=True)

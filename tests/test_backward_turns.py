@@ -58,6 +58,7 @@ def delay_first_turn(monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
         (4, 1, {"mask": Random(0.8, 1)}),
     ],
 )
+@pytest.mark.lengthy_in_part
 def test_a_slow_thread_changes_no_bit(H: int, G: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.backward.numba.MOST_SUMMED", 512)
     arrays, parts = arguments(H, G, **options), delay_first_turn(monkeypatch)
@@ -101,6 +102,7 @@ def test_few_queries_of_many_heads_get_no_more_sums_than_key_heads(monkeypatch: 
 
 
 @pytest.mark.parametrize("memory", [12 * MIB, 16 * MIB, 24 * MIB])
+@pytest.mark.lengthy_in_part
 def test_a_small_budget_is_spent_on_large_kernel_calls(memory: int) -> None:
     arrays = arguments(1, 1, 1 << 14, is_causal=True)
     into = list(map(np.empty_like, arrays[1:4]))

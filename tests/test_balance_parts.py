@@ -115,6 +115,7 @@ def assert_even_where_reachable(W: int, n: int, mask: Mask, weights: np.ndarray)
 
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize(("W", "lengths", "causal"), HARD + [case[:3] for case in LEAST + REACHED] + UNDECIDED + MISSED)
+@pytest.mark.lengthy_in_part
 def test_documents_that_whole_tiles_hardly_even_out_are_evened_out(W: int, lengths: list[int], causal: bool) -> None:
     assert is_even(W, sum(lengths), packed(lengths, causal))
 

@@ -87,6 +87,7 @@ MASKS: dict[str, Mask] = {
 @pytest.mark.parametrize("how", [{"workers": 13}, {"workers": 7, "kernel": "blockwise"}], ids=str)
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 @pytest.mark.parametrize("shape", [SHAPES[0], SHAPES[3]], ids=str)
+@pytest.mark.lengthy_in_part
 def test_what_is_hidden_adds_nothing(qkv: Arrays, shape: tuple[int, ...], mask: Mask, how: dict[str, Any]) -> None:
     found = check(qkv, drawn(shape), dict(how), mask=mask)
     if shape == SHAPES[0]:
@@ -99,6 +100,7 @@ def test_what_is_hidden_adds_nothing(qkv: Arrays, shape: tuple[int, ...], mask: 
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.lengthy_in_part
 def test_scores_may_be_bent_before_it_is_added(qkv: Arrays, shape: tuple[int, ...], kernel: str) -> None:
     check(qkv, drawn(shape), {"workers": 6, "kernel": kernel}, softcap=1.5, scale=0.7)
 
@@ -106,6 +108,7 @@ def test_scores_may_be_bent_before_it_is_added(qkv: Arrays, shape: tuple[int, ..
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("memory", ["10 MiB", "1 GiB"])
 @pytest.mark.parametrize("lead", [(2, 4), (1, 4), (2, 1), ()], ids=str)
+@pytest.mark.lengthy_in_part
 def test_entries_and_heads_that_share_it_are_summed_up(lead: tuple[int, ...], memory: str) -> None:
     q, k, v = (np.random.default_rng(i).standard_normal((2, h, 200, 16)) for i, h in enumerate((4, 2, 2)))
     bias = drawn((*lead, 200, 200), np.float64)

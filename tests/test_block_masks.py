@@ -237,6 +237,7 @@ def test_batch_entries_with_padding_are_combined_with_blocks() -> None:
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("workers", [1, 7])
 @pytest.mark.parametrize("lead", [(), (2,)])
+@pytest.mark.lengthy_in_part
 def test_small_blocks_that_alternate_often_are_evaluated(lead: tuple[int, ...], workers: int, kernel: str) -> None:
     rng, n = np.random.default_rng(0), 400
     q, k, v, dout = rng.standard_normal((4, 2, n, 8), dtype=np.float32)

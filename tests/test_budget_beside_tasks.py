@@ -78,6 +78,7 @@ def test_hashes_of_chunks(shape: tuple[int, ...], chunks: tuple[int, ...]) -> No
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 @pytest.mark.parametrize("shape", [(1023, 8, 1, 512), (8, 1 << 18, 1), (8, 1000, 256)])
+@pytest.mark.lengthy_in_part
 def test_the_gradient_of_sink_logits(shape: tuple[int, ...], dtype: str) -> None:
     out, logits = ones(shape, dtype=dtype), np.linspace(0, 1, 8, dtype=np.float32)
     call = partial(sink_logits_backward, out, out, ones(shape[:-1], dtype=np.promote_types(dtype, "f4")), logits)

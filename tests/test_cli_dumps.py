@@ -89,6 +89,7 @@ def test_gradients_in_a_dump_are_checked(cli: Run, tmp_path: Path, option: str) 
         ("scale", None),
     ],
 )
+@pytest.mark.lengthy_in_part
 def test_a_failure_names_its_likely_reason(cli: Run, tmp_path: Path, mistake: str, hint: str | None) -> None:
     arrays = dumped({"bfloat16": bfloat16, "float16": np.float16}.get(mistake, np.float32), mistake == "axes")
     arrays = {name: x.astype(np.float32) for name, x in arrays.items() if name != "lse" or mistake != "axes"}

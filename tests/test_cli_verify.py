@@ -72,6 +72,7 @@ def test_verify_detects_nan(cli: Run, qkv: Any, tmp_path: Path) -> None:
         ("--workers 1 --mask two.npy", 123),  # first query of a document
     ],
 )
+@pytest.mark.lengthy_in_part
 def test_verify_finds_one_wrong_row_at_a_border(
     cli: Run, qkv: Any, tmp_path: Path, options: str, border: int, side: int
 ) -> None:

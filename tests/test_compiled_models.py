@@ -40,6 +40,7 @@ CALLS: dict[str, Callable[..., Any]] = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+@pytest.mark.lengthy_in_part
 def test_compiled_functions_give_the_same(call: Callable[..., Any]) -> None:
     q, k, v = torch.randn(3, 2, 30, 8)
     compiled = torch.compile(lambda q, k, v: 2 * call(q + 1, k, v), backend="eager")

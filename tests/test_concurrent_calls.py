@@ -135,6 +135,7 @@ def test_calls_from_several_threads_at_once_give_the_same_bits(engines: list[Any
 
 @pytest.mark.parametrize("inner", [1, 2, 3])
 @pytest.mark.parametrize("outer", [1, 2])
+@pytest.mark.lengthy_in_part
 def test_a_call_from_within_a_call_gives_the_same_bits(outer: int, inner: int) -> None:
     nested = set()
     expected = on_one_thread("many small tasks")
@@ -144,6 +145,7 @@ def test_a_call_from_within_a_call_gives_the_same_bits(outer: int, inner: int) -
 
 
 @pytest.mark.parametrize("n_threads", [1, 2, 3])
+@pytest.mark.lengthy_in_part
 def test_a_call_from_within_a_task_gives_the_same_bits(n_threads: int) -> None:
     nested = set()
 

@@ -141,6 +141,7 @@ def test_results_that_are_far_apart_are_merged(axis: int) -> None:
 
 @pytest.mark.usefixtures("on_numpy")
 @pytest.mark.parametrize("axis", [0, 1, 2])
+@pytest.mark.lengthy_in_part
 def test_rows_that_are_far_apart_are_scanned_and_repaired(axis: int) -> None:
     q, k, v = (x.astype(np.float16) for x in normal(*[(2, 2, 2, 8)] * 3))
     poisoned = k.copy()

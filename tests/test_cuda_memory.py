@@ -36,6 +36,7 @@ def held(machine: Machine) -> list[int]:
 
 @pytest.mark.parametrize("options", CALLS.values(), ids=CALLS)
 @pytest.mark.parametrize("devices", [None, [0, 1]], ids=["first", "two"])
+@pytest.mark.lengthy_in_part
 def test_nothing_is_held_after_a_call(machine: Machine, options: dict[str, Any], devices: list[int] | None) -> None:
     cqs.attention(X, X, X, backend="cupy", devices=devices, **options)
     assert held(machine) == [0, 0, 0]

@@ -66,6 +66,7 @@ _POISON = [np.nan, np.inf, -np.inf]
 @pytest.mark.parametrize("name", CUT)
 @pytest.mark.parametrize("what", _CHECKS)
 @pytest.mark.usefixtures("repairs", "cudnn")
+@pytest.mark.lengthy_in_part
 def test_what_is_not_finite_reaches_only_rows_that_see_it(
     cupy: ModuleType,  # noqa: F811
     what: str,

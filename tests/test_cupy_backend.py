@@ -47,6 +47,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("devices", [None, [0, 2]], ids=["first", "two"])
+@pytest.mark.lengthy_in_part
 def test_arrays_in_memory_go_to_devices_and_back(
     machine: Machine, qkv: list[np.ndarray], options: dict[str, Any], devices: list[int] | None
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_table_of_distances_goes_with_them(
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64"])
 @pytest.mark.parametrize("kernel", ["gemm", "blockwise"])
+@pytest.mark.lengthy_in_part
 def test_arrays_on_a_device_stay_there(machine: Machine, qkv: list[np.ndarray], dtype: str, kernel: str) -> None:
     import cupy
 

@@ -52,6 +52,7 @@ def qkv() -> list[np.ndarray]:
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("devices", DEVICES.values(), ids=DEVICES)
+@pytest.mark.lengthy_in_part
 def test_results_are_exact(qkv: list[np.ndarray], devices: Any, options: dict[str, Any]) -> None:
     opened, qkv = devices(), [x[:, :351] for x in qkv]
     out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True, devices=opened, **options)
@@ -105,6 +106,7 @@ def test_delays_do_not_change_a_bit(qkv: list[np.ndarray]) -> None:
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("strategy", ["cqs", "tiles"])
 @pytest.mark.parametrize("memory", ["2.5 MiB", "3 MiB", "8 MiB"])
+@pytest.mark.lengthy_in_part
 def test_slots_hold_no_more_than_the_plan_says(qkv: list[np.ndarray], strategy: str, memory: str) -> None:
     device = SlowDevice()
     options: dict[str, Any] = {"memory": memory, "strategy": strategy, "devices": [device]}

@@ -77,6 +77,7 @@ class CountingOutput:
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("strategy", ["cqs", "tiles"])
 @pytest.mark.parametrize("batch", [(), (2,)])
+@pytest.mark.lengthy_in_part
 def test_reads_are_those_of_the_plan_and_rows_are_written_once(
     mask: str, budget: str, strategy: str, batch: tuple[int, ...]
 ) -> None:

@@ -60,6 +60,7 @@ def holds_what_it_says(inputs: list[Any], **options: Any) -> cqs.Plan:
 @pytest.mark.parametrize("strategy", ["cqs", "tiles"])
 @pytest.mark.parametrize("mib", [20, 64])
 @pytest.mark.parametrize("kind", ["path", "like the inputs"])
+@pytest.mark.lengthy_in_part
 def test_zarr(layout: tuple[Path, dict[str, Any]], tmp_path: Path, strategy: str, mib: int, kind: str) -> None:
     folder, how = layout
     out: Any = tmp_path / "out.zarr"
@@ -162,6 +163,7 @@ class CountingStore(zarr.storage.MemoryStore):
 
 
 @pytest.mark.parametrize(("chunks", "mib"), [((16, 250, 64), 30), ((16, 4000, 64), 120), ((1, 4000, 64), 30)], ids=str)
+@pytest.mark.lengthy_in_part
 def test_chunks_are_read_few_times(tmp_path: Path, chunks: tuple[int, ...], mib: int) -> None:
     shape, store = (16, 4000, 64), CountingStore()
     x = zarr.create_array(store, shape=shape, chunks=chunks, dtype="f4")
@@ -198,6 +200,7 @@ def test_a_chunk_that_is_larger_than_the_budget_is_refused(tmp_path: Path, suffi
 @pytest.mark.parametrize(
     "how", [{}, {"chunks": (1, 1024, 64)}, {"chunks": (2, 777, 33), "compression": "gzip", "compression_opts": 1}]
 )
+@pytest.mark.lengthy_in_part
 def test_h5py(tmp_path: Path, h5py: Any, strategy: str, how: dict[str, Any]) -> None:
     with h5py.File(tmp_path / "x.h5", "w", rdcc_nbytes=MIB if "compression" in how else None) as file:
         inputs = [file.create_dataset(name, data=X, **how) for name in "qkv"]

@@ -194,6 +194,7 @@ class Case:
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS.keys())
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.lengthy_in_part
 def test_a_task_that_fails_is_divided_whichever_it_is(
     way: str, mask: Mask | None, tmp_path: Path, failing: Any
 ) -> None:
@@ -210,6 +211,7 @@ def test_a_task_that_fails_is_divided_whichever_it_is(
 @pytest.mark.thinned(3)
 @pytest.mark.parametrize("most", [60, 13, 1])
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.lengthy_in_part
 def test_a_task_is_divided_again_until_it_fits(way: str, most: int, tmp_path: Path, failing: Any) -> None:
     case = Case(way, Causal(), tmp_path)
     if most == 1:  # computing every pair separately is slow

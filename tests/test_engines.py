@@ -37,6 +37,7 @@ pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 @pytest.mark.parametrize("is_causal", [False, True])
 @pytest.mark.parametrize("threads", [2, 3, 5])
 @pytest.mark.parametrize("name", PROBLEMS)
+@pytest.mark.lengthy_in_part
 def test_any_number_of_threads_gives_the_same_bits(name: str, threads: int, is_causal: bool) -> None:
     assert output(name, LocalEngine(threads), is_causal) == on_one_thread(name, is_causal)
 

@@ -98,6 +98,7 @@ def _n_tiles(task: Task) -> int:
 
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize(("W", "mask", "worker"), _CHOICES)
+@pytest.mark.lengthy_in_part
 def test_owners_loads_quorums_and_tokens_agree_with_the_plan(page, W, mask, worker):
     found = page.open(f"W={W}&mask={mask}&worker={worker}").figures
     plan, quorums = export.plan_of(W, mask), cqs.CyclicQuorumSet(W)
@@ -116,6 +117,7 @@ def test_owners_loads_quorums_and_tokens_agree_with_the_plan(page, W, mask, work
 
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize(("W", "mask", "worker"), _CHOICES)
+@pytest.mark.lengthy_in_part
 def test_what_the_schemes_move_agrees_with_their_plans(page, W, mask, worker):
     W = min(W, 60)  # counting the W^2 tiles of the ring is slow
     schemes = page.open(f"W={W}&mask={mask}").figures["schemes"]
@@ -179,6 +181,7 @@ def test_a_step_is_a_task_and_a_tile_is_filled_with_the_last_of_its_parts(page, 
 
 
 @pytest.mark.parametrize("mask", export.MASKS)
+@pytest.mark.lengthy_in_part
 def test_the_closed_form_is_only_said_to_decide_where_it_does(page, mask):
     quorums, parts = cqs.CyclicQuorumSet(10), export.parts_of(10, mask)
     decides = all(part.owner == quorums.owner(*tile) for tile, own in parts.items() for part in own)

@@ -49,6 +49,7 @@ def test_every_base_is_the_librarys(data):
 
 
 @pytest.mark.parametrize("W", [1, 2, 3, 7, 8, 13, 20, 31, 57, 133])
+@pytest.mark.lengthy_in_part
 def test_searched_owners_are_fresh(data, W):
     assert data["workers"][W - 1] == _as_json(export.entry(W)), "run docs/explorer/export.py"
 

@@ -182,6 +182,7 @@ def test_peaked_scores_of_one_query_are_exact_for_heads_that_share_keys(kernel: 
 @pytest.mark.parametrize("is_biased", [False, True])
 @pytest.mark.parametrize(("T", "lead"), [(65, ()), (66, ()), (129, (2, 1)), (66, (2, 2)), (3, (2, 2))])
 @pytest.mark.parametrize("can_share", [False, True])
+@pytest.mark.lengthy_in_part
 def test_all_passes_round_a_short_block_alike_whichever_heads_they_join(
     T: int, lead: tuple[int, ...], is_biased: bool, can_share: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

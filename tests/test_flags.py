@@ -49,6 +49,7 @@ def test_tables_show_each_visible_pair_once(T: int, S: int, seed: int, most_byte
 @pytest.mark.parametrize(("T", "S"), [(1, 900), (5, 333), (23, 700), (150, 97), (300, 1100)])
 @pytest.mark.parametrize("share_of_keys", [1, 0.8, 0.2])  # few keys are gathered
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.lengthy_in_part
 def test_both_passes_are_exact(T: int, S: int, share_of_keys: float, workers: int) -> None:
     rng = np.random.default_rng(0)
     dout, *qkv = (rng.standard_normal((*x, 16), dtype=np.float32) for x in [(3, T), (3, T), (1, S), (1, S)])

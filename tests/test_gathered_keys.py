@@ -83,6 +83,7 @@ def test_all_passes_under_each_form(form: str, T: int, rows: int, share: float) 
 
 @pytest.mark.parametrize(("T", "rows", "share"), [(1, 1, 0.3), (70, 1, 0.3), (40, 40, 0.01)])
 @pytest.mark.parametrize("bias", BIASES)
+@pytest.mark.lengthy_in_part
 def test_biases_and_their_gradients_belong_to_the_gathered_keys(bias: str, T: int, rows: int, share: float) -> None:
     q, k, v = inputs(T, 1300)
     options = {"mask": Causal(1300 - T) & chosen(share, rows, 1300), "bias": BIASES[bias](T, 1300)}

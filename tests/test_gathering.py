@@ -74,6 +74,7 @@ def test_too_many_runs_skip_the_widest_gaps(cuts: list[int], n_runs: int, unit: 
 
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
 @pytest.mark.parametrize("name", MASKS)
+@pytest.mark.lengthy_in_part
 def test_results_are_exact_and_reads_are_those_of_the_plan(name: str, kernel: str, qkv: list[np.ndarray]) -> None:
     inputs, scores = list(map(CountingInput, qkv)), {"mask": MASKS[name], "bias": cqs.scores.ALiBi(np.full(4, 1e-4))}
     options: dict[str, Any] = {"memory": "12 MiB", "kernel": kernel, "return_lse": True, **scores}

@@ -155,6 +155,7 @@ def test_the_search_makes_no_tasks_of_padded_caches(monkeypatch: pytest.MonkeyPa
     ],
     ids=str,
 )
+@pytest.mark.lengthy_in_part
 def test_gradients_take_large_blocks_of_dense_scores(
     cupy: ModuleType,  # noqa: F811
     options: dict[str, Any],

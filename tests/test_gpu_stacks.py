@@ -74,6 +74,7 @@ def test_gradients_of_tensors_have_all_heads_in_a_block(upload: Any, name: str, 
 
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("n_heads", [1, 2, 8])
+@pytest.mark.lengthy_in_part
 def test_stacks_may_have_some_of_the_heads(cupy: ModuleType, name: str, n_heads: int) -> None:
     arrays = DOUT, Q, K, V, *cqs.attention(Q, K, V, return_lse=True, **CASES[name])
     options = moved(CASES[name], cupy.asarray)
@@ -164,6 +165,7 @@ def test_the_padding_of_long_caches_is_skipped(upload: Any) -> None:
 
 @pytest.mark.parametrize("mib", [4, 12, 40])
 @pytest.mark.parametrize("mask", [None, Random(0.9) & Causal()], ids=["plain", "dropout"])
+@pytest.mark.lengthy_in_part
 def test_stacks_stay_within_a_budget(machine: Machine, mask: Any, mib: int) -> None:
     import cupy
 

@@ -88,6 +88,7 @@ def test_counts_are_those_of_the_pairs(masks: tuple[Mask, np.ndarray], data: st.
 
 @pytest.mark.parametrize(("rule", "size"), [*((rule, (64, 128)) for rule in RULES), ("union", WINDOWS)], ids=str)
 @pytest.mark.parametrize(("heads", "T", "S"), [(H, 1, 20_000), (G, 1, 20_000), (G, 300, 300)])
+@pytest.mark.lengthy_in_part
 def test_no_head_gets_a_table_of_its_own(rule: str, size: Any, heads: int, T: int, S: int, monkeypatch) -> None:
     seen, tables = Counter[str](), Layouts.tables
     monkeypatch.delattr(BlockTables, "of")
@@ -108,6 +109,7 @@ def test_plans_count_no_head_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
 @pytest.mark.parametrize("size", [(1, 64), (64, 64), WINDOWS], ids=str)
+@pytest.mark.lengthy_in_part
 def test_each_key_head_keeps_its_layout_where_hidden_values_are_nan(kernel: str, size: tuple[int, int]) -> None:
     (q, k, v), (mask, pairs) = inputs(64, 3000), masked("union", (B, G), 64, 3000, size)
     clean, v[..., -1, :] = v.copy(), np.nan

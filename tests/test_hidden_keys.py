@@ -30,6 +30,7 @@ MASKS: dict[str, Mask] = {
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("name", MASKS)
 @pytest.mark.parametrize("workers", [1, 7])
+@pytest.mark.lengthy_in_part
 def test_results_and_gradients_are_exact(name: str, workers: int, dtype: str) -> None:
     n_heads = 4 if name == "of each head" else 2 if dtype == "float32" else 1  # float64 is checked in long double
     q, k, v, dout = (x.astype(dtype) for x in RNG.standard_normal((4, n_heads, N, 8)))
@@ -136,6 +137,7 @@ def test_array_code_hides_whole_columns_without_evaluating_pairs(name: str, monk
 
 
 @pytest.mark.parametrize("name", MASKS)
+@pytest.mark.lengthy_in_part
 def test_array_code_is_exact(name: str) -> None:
     (q, k, v, dout), mask = np.random.default_rng(0).standard_normal((4, 4, N, 8), np.float32), MASKS[name]
     out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True, kernel="numpy", workers=3)

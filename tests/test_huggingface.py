@@ -82,6 +82,7 @@ def test_padding_is_left_out(kind: str, side: str) -> None:
 
 @pytest.mark.parametrize("cache", ["dynamic", "static"])
 @pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.lengthy_in_part
 def test_texts_are_continued_alike(kind: str, cache: str) -> None:
     model, tokens = model_of(kind), torch.randint(3, 100, (2, 25))
     counts = torch.ones(2, 25, dtype=torch.long)

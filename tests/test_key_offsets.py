@@ -55,6 +55,7 @@ def rounded_otherwise(q: np.ndarray, k: np.ndarray, v: np.ndarray, **options: An
 @pytest.mark.parametrize(("n", "workers"), [(50, 1), (N, 7), (700, 1)])
 @pytest.mark.parametrize("mask", [None, Causal(), SlidingWindow(40)])
 @pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.lengthy_in_part
 def test_weights_are_normalised_as_the_backward_pass_rounds_them(
     kernel: str, mask: Any, n: int, workers: int, offset: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_task_says_which_entries_it_has() -> None:
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 @pytest.mark.parametrize("kernel", ON_NUMPY)
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.lengthy_in_part
 def test_each_entry_has_its_own_mask_and_scores(workers: int, kernel: str, options: dict[str, Any]) -> None:
     inputs, options = inputs_of(), options | {"sink_logits": np.linspace(-2, 2, 7 * H).reshape(7, H)}
     with three_entries_a_task() as budget:
@@ -98,6 +99,7 @@ def test_each_entry_has_its_own_mask_and_scores(workers: int, kernel: str, optio
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.parametrize("kernel", ["auto", "blockwise"])
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.lengthy_in_part
 def test_gradients_are_added_to_their_entries(workers: int, kernel: str, name: str) -> None:
     (q, k, v), options = inputs_of(), OPTIONS[name]
     dout, results = dout_for(q, v), cqs.attention(q, k, v, return_lse=True, **options)
@@ -117,6 +119,7 @@ def test_functions_get_the_numbers_of_their_entries() -> None:
 @pytest.mark.parametrize("kind", ["npy", "zarr"])
 @pytest.mark.parametrize("batch", [(2, 7), (7, 2)], ids=str)
 @pytest.mark.parametrize(("workers", "dtype"), [(1, "float32"), (3, "float16")])
+@pytest.mark.lengthy_in_part
 def test_files_and_jobs(workers: int, dtype: str, batch: tuple[int, ...], kind: str, tmp_path: Path) -> None:
     inputs, paths = inputs_of(batch, dtype), [tmp_path / f"{name}.{kind}" for name in "qkvo"]
     save = np.save if kind == "npy" else pytest.importorskip("zarr").save_array
@@ -130,6 +133,7 @@ def test_files_and_jobs(workers: int, dtype: str, batch: tuple[int, ...], kind: 
 
 @pytest.mark.parametrize("name", ["plain", "lengths", "bias of this axis"])
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.lengthy_in_part
 def test_on_devices(machine: Machine, workers: int, name: str) -> None:
     with three_entries_a_task() as budget:
         out = cqs.attention(*inputs_of(), backend="cupy", devices=[0, 2], workers=workers, **OPTIONS[name], **budget)

@@ -29,6 +29,7 @@ LAYOUTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 @pytest.mark.parametrize(("D", "E"), [(32, 80), (21, 7)])
 @pytest.mark.parametrize("T", [1, 20, 50, 150])  # dot products; one panel of two heads; two; copied keys
+@pytest.mark.lengthy_in_part
 def test_attention_and_gradients_have_the_same_bits_in_every_layout(T: int, D: int, E: int, dtype: str) -> None:
     rng, S = np.random.default_rng(T), 230
     shapes = (4, T, E), (4, T, D), (2, S, D), (2, S, E)

@@ -53,6 +53,7 @@ def all_is_large(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("shape", [(32, 8192), (1, 1 << 18), (256, 16, 64)])
+@pytest.mark.lengthy_in_part
 def test_an_output_of_16_bits_has_no_copy_in_float32(shape: tuple[int, ...]) -> None:
     x = halves(*shape)
     assert peak_of(partial(cqs.attention, x, x, x, mask=SlidingWindow(8), engine=TWO)) < x.nbytes + 20 * MIB

@@ -49,6 +49,7 @@ def problem_of(T: int, S: int, mask: str, change: str, dtype: str = "float64") -
 
 @given(T=st.sampled_from([1, 3, 50, 140]), S=st.integers(200, 700), mask=st.sampled_from(MASKS))
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.lengthy_in_part
 def test_the_kernel_computes_the_formula(T: int, S: int, mask: str, change: str) -> None:
     (q, k, v), options = problem_of(T, S, mask, change)
     problem = AttentionProblem.of(q, k, v, mask=options.pop("mask"))
@@ -107,6 +108,7 @@ def test_attention_and_maps_read_each_visible_key_once(mask: str, change: str, m
 @pytest.mark.parametrize("library", [np, array_api_strict], ids=["numpy", "strict"])
 @pytest.mark.parametrize("mask", ["none", "lengths", "of heads"])
 @pytest.mark.parametrize("T", [1, 20])
+@pytest.mark.lengthy_in_part
 def test_maps_of_few_queries_are_what_the_formula_says(library: Any, mask: str, T: int) -> None:
     S = 5000
     (q, k, _), options = problem_of(T, S, mask, "array")

@@ -40,6 +40,7 @@ def with_sink(S: int, T: int, sink: int, score: float, dtype: str) -> tuple[np.n
 @pytest.mark.parametrize("shift", [1, 1000], ids=["small scores", "exponentials overflow"])
 @pytest.mark.parametrize("sink", [0, 5000], ids=["first", "later"])
 @pytest.mark.parametrize(("name", "S"), [("numba", 1 << 22), ("numpy", 1 << 16), ("blockwise", 1 << 15)])
+@pytest.mark.lengthy_in_part
 def test_many_small_weights_beside_a_large_one_add_up(name: str, S: int, sink: int, shift: int, dtype: str) -> None:
     score = round(np.log(S)) + 6
     q, k, v = with_sink(S, 16, sink, score, dtype)
@@ -123,6 +124,7 @@ def test_thousands_of_parts_of_a_file_pass_the_check(kernel: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("way", ["in place", "to a file", "on a device"])
+@pytest.mark.lengthy_in_part
 def test_thousands_of_tasks_with_the_same_queries_are_exact(way: str, tmp_path: Path) -> None:
     qkv = with_mean(4, 6000, width=64)
     ways = {"to a file": {"out": tmp_path / "out.npy"}, "on a device": {"devices": [SlowDevice(0, delay=0)]}}

@@ -84,6 +84,7 @@ def assert_no_bit_changes(arrays: list[np.ndarray], **options: Any) -> None:
 
 @pytest.mark.parametrize("bias", BIASES)
 @pytest.mark.parametrize("mask", ["none", "causal", "several runs", "gathered"])
+@pytest.mark.lengthy_in_part
 def test_both_passes_are_exact(bias: str, mask: str) -> None:
     check(inputs(), bias=BIASES[bias](), mask=MASKS[mask])
 

@@ -63,6 +63,7 @@ def assert_close(got: Any, wanted: Any, tolerance: float = 2e-5) -> None:
 @pytest.mark.parametrize("low", [-1e4, -1e6, -1e7, -1e8, -1e9, LEAST])
 @pytest.mark.parametrize("is_causal", [False, True])
 @pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.lengthy_in_part
 def test_gradients_are_those_of_the_softmax(kernel: str, is_causal: bool, low: float) -> None:
     arrays = dout, q, k, v, bias = padded(low)
     dlse = np.random.default_rng(1).standard_normal(q.shape[:-1], dtype=np.float32)

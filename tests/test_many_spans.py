@@ -54,6 +54,7 @@ def check_both_passes(mask: Mask, kernel: str, workers: int) -> None:
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("kernel", ["numba", "numpy"])
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
+@pytest.mark.lengthy_in_part
 def test_results_are_exact_without_asking_rectangle_by_rectangle(
     mask: Mask, kernel: str, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

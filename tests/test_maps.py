@@ -71,6 +71,7 @@ VISIBLE = {
 
 @given(data=st.data(), n=st.integers(1, 150), heads=st.sampled_from([(1, 1), (4, 2), (3, 1)]), W=st.integers(1, 14))
 @pytest.mark.parametrize("dtype", [np.float64, np.float32, np.float16, bfloat16])
+@pytest.mark.lengthy_in_part
 def test_a_map_is_what_the_formula_says(dtype, data, n, heads, W) -> None:
     q, k = inputs(*heads, n, n, dtype=dtype)
     rows, columns = data.draw(bins_of(n)), data.draw(bins_of(n))

@@ -51,6 +51,7 @@ def assert_as_the_formula(q: np.ndarray, k: np.ndarray, rows: Any, columns: Any,
 
 @pytest.mark.parametrize("kind", MASKS)
 @pytest.mark.parametrize(("T", "S", "workers"), [(1, 200, 1), (70, 33, 2), (130, 130, 3)])
+@pytest.mark.lengthy_in_part
 def test_masks_of_entries_and_heads(kind: str, T: int, S: int, workers: int, only_loops: None) -> None:
     q, k, _ = inputs(3, 4, 2, T, S)
     assert_as_the_formula(q, k, 7, 11, MASKS[kind](3, T, S), workers=workers)

@@ -95,6 +95,7 @@ def test_little_more_than_the_least_gives_the_same_map(shapes, rows, columns, tm
 
 
 @pytest.mark.parametrize("options", [{}, {"workers": 7}, {"softcap": 2.0, "is_causal": True}], ids=str)
+@pytest.mark.lengthy_in_part
 def test_the_least_that_is_named_is_enough_for_the_log_sum_exps_too(options: dict[str, Any]) -> None:
     q = np.ones((2, 200, 64), np.float32)
     cqs.attention_map(q, q, rows=2, **options, memory=least_of(q, q, rows=2, **options))

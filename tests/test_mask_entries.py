@@ -216,6 +216,7 @@ def test_numbers_may_come_as_arrays_of_any_library() -> None:
     ids=str,
 )
 @pytest.mark.parametrize("strategy", ["cqs", "tiles"])
+@pytest.mark.lengthy_in_part
 def test_numbers_of_batch_entries_are_exact_in_attention(batch: tuple[int, ...], mask: Mask, strategy: str) -> None:
     rng = np.random.default_rng(0)
     q, k, v = (rng.standard_normal((*batch, heads, 60, 8), dtype=np.float32) for heads in (4, 2, 2))

@@ -197,6 +197,7 @@ def with_locals(b: int, h: int, q_idx: Any, k_idx: Any) -> Any:
         (partial(of_heads), (1, 3)),
     ],
 )
+@pytest.mark.lengthy_in_part
 def test_heads_share_a_function_that_does_not_use_them(function: Any, lead: tuple[int, ...]) -> None:
     q, k, v = np.random.default_rng(0).standard_normal((3, 2, 3, 50, 8))
     mask = cqs.plan(q, k, v, mask=Predicate(function)).problem.mask
@@ -269,6 +270,7 @@ def test_array_code_evaluates_a_function_once_more_for_each_head_of_gradients() 
 
 @pytest.mark.parametrize(("batch", "n_stacks"), [((4,), 1), ((3, 2), 2)])
 @pytest.mark.parametrize("bias", [None, ALiBi.standard(4)], ids=["plain", "slopes"])
+@pytest.mark.lengthy_in_part
 def test_batch_entries_share_what_a_function_answers_for_a_long_head(batch: tuple, n_stacks: int, bias: Any) -> None:
     pytest.importorskip("numba")
     rng, sizes = np.random.default_rng(0), []

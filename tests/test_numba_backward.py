@@ -106,6 +106,7 @@ CUTS: list[dict[str, int]] = [
 @pytest.mark.parametrize("cuts", CUTS)
 @pytest.mark.parametrize("least", [0, call_shape.SHARED_FLOPS])
 @pytest.mark.usefixtures("arrays_become_tables")
+@pytest.mark.lengthy_in_part
 def test_wherever_work_is_cut(cuts: dict[str, int], mask: Mask, least: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in cuts.items():
         monkeypatch.setattr(numba, name, value)

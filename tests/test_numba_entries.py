@@ -66,6 +66,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 @pytest.mark.parametrize("kind", MASKS)
 @pytest.mark.parametrize("sizes", [(1, 60), (40, 40), (70, 33), (150, 170)], ids=str)
 @pytest.mark.parametrize("options", [{}, {"workers": 3}, {"softcap": 3.0}, {"memory": "2 MiB"}], ids=str)
+@pytest.mark.lengthy_in_part
 def test_entries_are_computed_together(
     kind: str, sizes: tuple[int, int], options: dict[str, Any], calls: list[Any]
 ) -> None:

@@ -101,6 +101,7 @@ def test_special_numbers_of_a_bias_go_where_they_go_in_the_numpy_kernel(special:
 @pytest.mark.parametrize("name", ["ALiBi", "keys", "pairs", "table"])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("H", "G", "T"), [(8, 2, 1), (6, 2, 5), (40, 1, 3), (9, 1, 16)])
+@pytest.mark.lengthy_in_part
 def test_few_queries_that_share_keys_have_the_biases_of_their_heads(
     H: int, G: int, T: int, dtype: str, name: str
 ) -> None:

@@ -163,6 +163,7 @@ cqs.attention(x, x, x, workers=13, memory="8 MiB", out=sys.argv[1], progress=die
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("suffix", KINDS)
 @pytest.mark.parametrize("tasks", [1, 7, 13])
+@pytest.mark.lengthy_in_part
 def test_a_run_that_is_killed_leaves_nothing_under_the_name(tmp_path: Path, suffix: str, tasks: int) -> None:
     path = tmp_path / f"out{suffix}"
     done = subprocess.run(

@@ -81,6 +81,7 @@ def test_inputs_of_a_job_are_hashed_with_several_requests_too(tmp_path: Path) ->
     [CHUNKS, CHUNKS | {"compressors": None}, {"chunks": (1, 128, 64), "shards": (1, 1024, 64)}],
     ids=["compressed", "plain", "shards"],
 )
+@pytest.mark.lengthy_in_part
 def test_requests_stay_within_the_budget(layout: dict[str, Any], tmp_path: Path) -> None:
     x, out = distant(tmp_path / "x", **layout), distant(tmp_path / "out", -X, **layout)
     options = {"mask": MASK, "memory": 48 * MIB, "out": out, "engine": LocalEngine(2)}

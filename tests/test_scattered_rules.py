@@ -46,6 +46,7 @@ def test_results_are_exact_and_the_same_on_any_threads(n_heads: int, workers: in
 
 
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
+@pytest.mark.lengthy_in_part
 def test_gradients_are_exact(mask: Mask) -> None:
     q, k, v = inputs_of(1)
     dout, results = dout_for(q, v), cqs.attention(q, k, v, mask=mask, return_lse=True)

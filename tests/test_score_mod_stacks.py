@@ -120,6 +120,7 @@ def gradients(uses: str, has_bias: bool, n_tokens: int = N, **options: Any) -> t
 @pytest.mark.parametrize("uses", USES)
 @pytest.mark.parametrize("has_bias", [False, True])
 @pytest.mark.parametrize("options", [{}, {"workers": 7}, {"memory": "16 MiB"}], ids=str)
+@pytest.mark.lengthy_in_part
 def test_gradients_are_those_of_the_formula(uses: str, has_bias: bool, options: dict[str, Any]) -> None:
     for found, expected in zip(*gradients(uses, has_bias, **options)[:2], strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-10, atol=1e-11)

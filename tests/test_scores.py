@@ -68,6 +68,7 @@ def test_every_option_is_exact_in_every_kernel_under_every_mask(
 
 
 @pytest.mark.parametrize("kernel", ["reference", "blockwise", "numpy"])
+@pytest.mark.lengthy_in_part
 def test_alibi_is_exact_where_all_keys_are_far_away(kernel: str) -> None:
     for seed in range(100):  # some miss the rule if the product of slope and distance is rounded on its own
         rng = np.random.default_rng(seed)

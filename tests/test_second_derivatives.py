@@ -78,6 +78,7 @@ def assert_agree(way: str, f: Function, exact: Function, inputs: tuple[Any, ...]
 
 @pytest.mark.parametrize("way", WAYS)
 @given(data=st.data())
+@pytest.mark.lengthy_in_part
 def test_derivatives_are_those_of_the_formula(way: str, data: st.DataObject) -> None:
     batch = data.draw(st.sampled_from([(), (2,)]))
     G, shared, D, E, T = (data.draw(st.integers(1, most)) for most in (2, 2, 5, 5, 40))

@@ -145,6 +145,7 @@ def test_a_task_is_sent_with_its_part_of_a_mask_or_bias(name: str, kernel: str) 
 
 @pytest.mark.thinned(2)
 @pytest.mark.parametrize("name", OF_PAIRS)
+@pytest.mark.lengthy_in_part
 def test_a_task_does_not_grow_when_it_is_passed_on_as_by_the_scheduler_of_dask(name: str) -> None:
     class PassingOn(Pickling):
         def submit(self, fn, /, *args) -> Future:

@@ -83,6 +83,7 @@ def test_tables_show_each_visible_pair_of_the_task_once(rule: Mask, join: Any, h
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("size", [None, (16, 16), (4, 64)], ids=str)
+@pytest.mark.lengthy_in_part
 def test_results_are_exact_for_any_threads_without_asking_block_by_block(
     size: tuple[int, int] | None, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from cqs.testing import assert_exact, assert_exact_gradients
 
 @pytest.mark.parametrize(("library", "kernel"), [("numpy", "auto"), ("numpy", "numpy"), ("torch", "blockwise")])
 @pytest.mark.parametrize(("T", "S"), [(1, 300), (4, 300), (12, 100)])  # too few rows for AMX, which has its own sums
+@pytest.mark.lengthy_in_part
 def test_peaked_scores_of_wide_heads(library: str, kernel: str, T: int, S: int) -> None:
     convert, of_gradients = pytest.importorskip(library).asarray, "auto" if kernel == "auto" else "blockwise"
     for rng in map(np.random.default_rng, range(4)):

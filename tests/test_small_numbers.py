@@ -33,6 +33,7 @@ def test_weights_too_small_to_have_all_digits_count_for_nothing_and_no_other_do(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="there is no way to change it")
 @pytest.mark.parametrize("kernel", ["numba", "numpy", "blockwise"])
+@pytest.mark.lengthy_in_part
 def test_subnormal_numbers_count_though_the_caller_and_new_threads_lose_them(kernel: str) -> None:
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(0)
@@ -174,6 +175,7 @@ MASKS = {"none": None, "window": SlidingWindow(9, 300), "keys": _SOME[:1] < 0.2,
 @pytest.mark.parametrize("mask", MASKS)
 @pytest.mark.parametrize("T", [1, 70])
 @pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.lengthy_in_part
 def test_tiny_values_and_zeros_need_no_array_code(
     order: str, T: int, mask: str, dtype: str, size: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

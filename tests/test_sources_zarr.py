@@ -52,6 +52,7 @@ def stored(path: Path | str, x: np.ndarray = X, **layout: Any) -> zarr.Array:
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
+@pytest.mark.lengthy_in_part
 def test_any_slice_of_any_layout(tmp_path: Path, name: str) -> None:
     source = ZarrInput.of(stored(tmp_path / "x.zarr", **LAYOUTS[name]), "q")
     assert (source.shape, source.dtype) == (X.shape, X.dtype)

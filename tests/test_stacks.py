@@ -51,6 +51,7 @@ def test_each_head_is_in_one_stack(shape: list[int], most: int) -> None:
 
 @pytest.mark.parametrize("kind", MASKS)
 @pytest.mark.parametrize(("T", "S", "workers"), [(1, 60, 1), (30, 30, 7), (140, 50, 1)])
+@pytest.mark.lengthy_in_part
 def test_heads_have_their_own_masks(kind: str, T: int, S: int, workers: int) -> None:
     arrays, mask = inputs(3, 4, 2, T, S), MASKS[kind](3, T, S)
     check(passes(arrays, {"workers": workers}, mask=mask), arrays, mask=mask)
@@ -169,6 +170,7 @@ def test_a_block_serves_many_heads_in_every_pass(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("kind", ["lengths", "arrays of both", "dropout"])
 @pytest.mark.parametrize(("B", "T", "S"), [(100, 8, 8), (4, 180, 180), (20, 1, 300)])
+@pytest.mark.lengthy_in_part
 def test_no_more_is_held_than_projected(kind: str, B: int, T: int, S: int) -> None:
     arrays = inputs(B, 4, 4, T, S, "float64")
     arrays[2][::3, 0, S // 2] = np.inf

@@ -63,6 +63,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
+@pytest.mark.lengthy_in_part
 def test_every_option_counts(options: dict[str, Any]) -> None:
     arrays = both_passes(*odd_qkv(), **options)
     assert verify_gradients(**arrays | options)

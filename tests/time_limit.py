@@ -1,6 +1,7 @@
 """The option `--until`, with which CI spends the rest of its time on lengthy tests."""
 
 import time
+from random import Random
 
 import pytest
 
@@ -12,6 +13,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if (until := config.getoption("until")) is not None:
         config.pluginmanager.register(TimeLimit(until))
+
+
+def defer_most(items: list[pytest.Function]) -> None:
+    """Mark two thirds of the parameter sets of a test as lengthy. They are drawn: every third may have one kernel."""
+    usual = [item for item in items if not any(map(item.get_closest_marker, ("slow", "lengthy", "gpu")))]
+    for item in Random(items[0].originalname).sample(usual, 2 * len(usual) // 3):
+        item.add_marker(pytest.mark.lengthy)
 
 
 class TimeLimit:
