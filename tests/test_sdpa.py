@@ -210,3 +210,13 @@ def test_a_bias_that_was_cached_during_validation_serves_in_training() -> None:
         cached = torch.eye(10).expand(2, 10, 10)
     outs = (ours(x, x, x, bias) for bias in (cached, cached.clone()))
     assert torch.equal(*(torch.autograd.grad(out.sum(), x)[0] for out in outs))
+
+
+@pytest.mark.parametrize("mode", ["inference_mode", "no_grad"])
+def test_such_a_bias_is_not_copied_if_no_graph_is_recorded(mode: str) -> None:
+    learned = torch.nn.Parameter(torch.ones(1, 2, 10, 4))
+    with torch.inference_mode():
+        cached = torch.eye(10)
+    with getattr(torch, mode)(), patch.object(torch.Tensor, "clone") as clone:
+        cqs.autograd.attention(learned, learned, learned, bias=cached)
+    clone.assert_not_called()

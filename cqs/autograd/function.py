@@ -183,7 +183,7 @@ class Attention(_Function):
         (out, lse, wide), (x,) = output, _grouped(arguments, Inputs)
         if wide is not None:
             ctx.mark_non_differentiable(wide)
-        if any(ctx.needs_input_grad):
+        if ctx.next_functions:  # else no graph is recorded, even if `needs_input_grad` says so of a parameter
             x = x._replace(mask=_savable(x.mask), bias=_savable(x.bias))
         _keep(ctx, x, results=Forward(out if wide is None else wide, lse))
 
