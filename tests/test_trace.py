@@ -225,19 +225,22 @@ def test_ten_thousand_events_are_kept_in_3_mib() -> None:
         assert tracemalloc.get_traced_memory()[0] < 3 << 20
 
 
-def test_a_timeline_draws_what_was_recorded() -> None:
-    plot = pytest.importorskip("cqs.plot")
-    pytest.importorskip("matplotlib")
+@pytest.fixture
+def ax() -> Any:
+    """Axes that need no window."""
+    return pytest.importorskip("matplotlib.figure").Figure().subplots()
+
+
+def test_a_timeline_draws_what_was_recorded(ax: Any) -> None:
     q, recorder = np.ones((2, 700, 8), np.float32), Recorder()
     cqs.attention(q, q, q, workers=7, on_event=recorder)
-    ax = plot.timeline(recorder.events)
+    cqs.plot.timeline(recorder.events, ax)
     assert {text.get_text() for text in ax.get_legend().get_texts()} >= {"TileDone", "BytesRead", "ResultMerged"}
 
 
-def test_a_timeline_draws_an_inner_span_on_top_even_if_its_kind_comes_first() -> None:
-    pytest.importorskip("matplotlib")
+def test_a_timeline_draws_an_inner_span_on_top_even_if_its_kind_comes_first(ax: Any) -> None:
     spans = [kind(task=0, start=a, stop=b) for kind, a, b in [(Event, 0, 1), (TaskDone, 2, 9), (Event, 3, 5)]]
-    ax = cqs.plot.timeline(spans)
+    cqs.plot.timeline(spans, ax)
     _, inner, outer = ax.patches
     assert outer.zorder < inner.zorder < ax.texts[0].zorder
 
