@@ -103,8 +103,8 @@ def attention(
     memory : int or str, optional
         Maximum memory that the call may hold beyond the caller's arrays, in bytes or as text such as "256 MiB". This
         includes inputs read from disk, partial results, temporary blocks of the kernel, and the output unless `out` is
-        given. Tasks, blocks and threads are chosen to fit. By default there is no limit. A call on the CPU that would
-        need more than the machine has is refused, unless it has an executor, whose workers may be on other machines.
+        given. Tasks, blocks and threads are chosen to fit. By default there is no limit. If NumPy or PyTorch would
+        need more main memory than there is, the call is refused, except with an executor, which may be elsewhere.
     mask : Mask or array of bool, optional
         Which keys each query sees: a rule such as `cqs.masks.SlidingWindow(1024)`, or an array with at least two axes
         that broadcasts to `(*B, H, T, S)` and is True where the query sees the key. By default, every query sees every
@@ -211,7 +211,7 @@ def attention(
     in the formula: a NaN in a query affects its own row, a NaN in a key affects every row that sees the key, and a
     score of +inf gives NaN. Masked keys and other queries do not affect a row, except that they may change its last
     bits if they make a block be computed again. Numbers that are huge or not finite do that, and in the kernel "numpy"
-    also rows with a score above about 80, or with only scores below -5.
+    also rows with a score above about 80, or whose first keys all score below -5.
 
     *Determinism.* The same plan gives the same output bit for bit on the same type of processor, for any number of
     threads and any order of tasks. A task that runs out of memory and is divided may differ in its last bits.

@@ -149,7 +149,7 @@ class TileDone(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TileAdvanced(Event):
-    """A kernel call that takes long is partly done. On the CPU, such an instant comes a few times a second.
+    """A kernel call that takes long is partly done. It is an instant, and comes a few times a second on the CPU.
 
     Parameters
     ----------

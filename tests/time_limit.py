@@ -16,7 +16,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def defer_most(items: list[pytest.Function]) -> None:
-    """Mark two thirds of the parameter sets of a test as lengthy. They are drawn: every third may have one kernel."""
+    """Mark two thirds of the parameter sets of a test as lengthy. A fixed stride could leave out a whole kernel."""
     usual = [item for item in items if not any(map(item.get_closest_marker, ("slow", "lengthy", "gpu")))]
     for item in Random(items[0].originalname).sample(usual, 2 * len(usual) // 3):
         item.add_marker(pytest.mark.lengthy)

@@ -32,7 +32,7 @@ __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 Used = dict[int, Array]  # tensors by their id
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
-_MOST_TINY = 1 << 10  # numbers of a trained one that is copied, so that a write which changes none is allowed
+_MOST_CLAMPED = 1 << 10  # numbers of a trained one that is copied, so that a write which changes none is allowed
 _RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.distributions`
     r"(rand(n|int)?(_like)?|randperm|random|bernoulli|binomial|cauchy|exponential|geometric|(log_)?normal|multinomial"
     r"|poisson|uniform|gumbel_softmax|_standard_gamma|_sample_dirichlet)_?"
@@ -157,7 +157,7 @@ class Uses:
             remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
             raise OptionError.of("score_mod", rule, got, remedy)
         self.trained, self.stores = list(noticed.found.values()), noticed.release()
-        self._before = [(x, x._version, x.detach().clone() if _is_tiny(x) else None) for x in self.trained]
+        self._before = [(x, x._version, x.detach().clone() if _may_be_clamped(x) else None) for x in self.trained]
         self._constants = Constants()
         self._constants.note(x for number, x in noticed.used.items() if number not in noticed.found)
         self._needed: set[int] = set()
@@ -180,9 +180,9 @@ class Uses:
         return self._notice(self._heads).used.keys() & map(id, self.trained) if self.trained else set()
 
 
-def _is_tiny(x: Array) -> bool:
+def _may_be_clamped(x: Array) -> bool:
     """Whether a trained tensor may be a temperature. A layer may clamp that in place, and a checkpoint repeat it."""
-    return x.numel() <= _MOST_TINY and _is_small_and_plain(x)
+    return x.numel() <= _MOST_CLAMPED and _is_small_and_plain(x)
 
 
 def _is_small_and_plain(x: Array) -> bool:

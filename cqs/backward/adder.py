@@ -191,7 +191,7 @@ class _BiasAdder:
         if self._whole is not None:
             return self._whole
         if self._given is not None:
-            self._whole = np.asarray(self._given).reshape(self._shape.whole)  # a view, with more axes of length 1
+            self._whole = np.asarray(self._given).reshape(self._shape.whole)  # a view, which a matrix could not be
             self._whole[...] = 0
         elif self._shape.is_rounded:
             self._whole = self._zeros(self._shape.whole, dtype=self._bias.dtype)

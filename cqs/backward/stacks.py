@@ -116,7 +116,7 @@ def for_stacks_of_key_heads(
 
     def add_stack(stack: Stack, of_keys: Stack, space: Workspace) -> None:
         sums = None if bias_sums is None else part_of(bias_sums, stack)
-        # a single head is kept apart: if compiled results are not finite, their rows are reset and computed again
+        # compiled loops, which take one head at a time, need sums of their own: they reset rows that are not finite
         own_sums = sums if is_alone or most > 1 or sums is None else namespace_of(sums=sums).zeros_like(sums)
         add(stack, of_keys, own_sums, space)
         if sums is not None and own_sums is not sums:

@@ -165,7 +165,7 @@ class Job:
 
 
 def check_identity(identity: dict[str, Any], begun: Manifest | None) -> None:
-    """Raise an `OptionError` if a job was begun by another call than that of an `identity_of`."""
+    """Raise an `OptionError` if a job was begun by a call with another identity."""
     for name, ours, theirs in differences(identity, identity if begun is None else begun.identity):
         rule = f"be of this call: it was started with `{name}` {theirs}"
         raise OptionError.of("job", rule, ours, "make the same call, or start another job")
