@@ -54,6 +54,7 @@ def test_verify_takes_a_job_that_could_not_be_continued(how: str, cli: Run, monk
     verify = "verify q.npy k.npy v.npy out.npy --rows 8 --job run.job"
     assert cli(f"{verify} --softcap 5")[0] == 0
     assert "must be of this call" in cli(verify)[2]
+    assert "as when the job was started" in cli(f"{verify} --softcap 5 --workers 99")[2]
 
 
 def test_a_job_says_how_far_it_has_come(cli: Run) -> None:

@@ -22,7 +22,7 @@ from cqs.cli.terminal import print_json, print_table, print_verdict
 from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.jobs.identity import identity_of
-from cqs.jobs.job import check_identity
+from cqs.jobs.job import check_identity, plan_as_begun
 from cqs.kernels import KERNELS
 from cqs.oracle.hints import hints_of_axes
 from cqs.oracle.judging import Deviation
@@ -172,7 +172,7 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
     bare = cqs.plan(q, k, v, workers=1).problem
     choice = {"mask": mask_of(args), **scores_of(args, bare.n_heads)}
     if args.job is not None:
-        return _plan_of_job(args.job, inputs, choice), choice
+        return _plan_of_job(args, inputs, choice), choice
     of_run = {name: getattr(args, name) for name in ("workers", "memory", "strategy", "kernel")}
     if args.kernel in KERNELS and not KERNELS[args.kernel].takes(np):  # there may be no GPU here to plan for
         of_run["kernel"] = "auto"
@@ -184,12 +184,12 @@ def _plan(args: Arguments, inputs: Any, output: str) -> tuple[Plan, dict[str, An
         return plan_of(out=os.path.join(folder, "out.zarr")), choice
 
 
-def _plan_of_job(job: str, inputs: Any, choice: dict[str, Any]) -> Plan:
+def _plan_of_job(args: Arguments, inputs: Any, choice: dict[str, Any]) -> Plan:
     """Return a plan with the tasks of a job, even if that is read-only or its kernel is missing here."""
-    (_, begun), problem = opened_job("--job", job), cqs.plan(*inputs, **choice, workers=1).problem
+    (_, begun), problem = opened_job("--job", args.job), cqs.plan(*inputs, **choice, workers=1).problem
     scores = Scores.of(problem, np.empty(0), choice.get("softcap"), choice.get("bias"))
     check_identity(identity_of(problem, scores, reads=False), begun)
-    return Scheduler().plan_cut(problem, begun.cut)
+    return plan_as_begun(Scheduler(args.workers, args.strategy), problem, begun)
 
 
 def verification_json(verification: Verification) -> dict[str, object]:

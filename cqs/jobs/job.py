@@ -20,7 +20,7 @@ from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import Scores
 from cqs.sources import InputSource, like_of
 
-__all__ = ["Job", "check_identity"]
+__all__ = ["Job", "check_identity", "plan_as_begun"]
 
 _INPUTS = ("q", "k", "v")
 
@@ -111,12 +111,7 @@ class Job:
         BudgetError
             If tasks of that size do not fit the budget.
         """
-        if self.manifest is None:
-            return scheduler.plan(problem)
-        cut = self.manifest.cut
-        _same("workers", scheduler.workers, cut.workers)
-        _same("strategy", None if scheduler.strategy == "auto" else scheduler.strategy, cut.strategy)
-        return scheduler.plan_cut(problem, cut)
+        return scheduler.plan(problem) if self.manifest is None else plan_as_begun(scheduler, problem, self.manifest)
 
     def begin(self, plan: Plan, out: Path | None = None) -> "Job":
         """Create the directory, or check that the inputs are those that the job was begun with. O(N D).
@@ -169,6 +164,13 @@ def check_identity(identity: dict[str, Any], begun: Manifest | None) -> None:
     for name, ours, theirs in differences(identity, identity if begun is None else begun.identity):
         rule = f"be of this call: it was started with `{name}` {theirs}"
         raise OptionError.of("job", rule, ours, "make the same call, or start another job")
+
+
+def plan_as_begun(scheduler: Scheduler, problem: AttentionProblem, begun: Manifest) -> Plan:
+    """Return the plan of a job that has begun; see `Job.plan`."""
+    _same("workers", scheduler.workers, begun.cut.workers)
+    _same("strategy", None if scheduler.strategy == "auto" else scheduler.strategy, begun.cut.strategy)
+    return scheduler.plan_cut(problem, begun.cut)
 
 
 def _same(name: str, requested: Any, begun: Any) -> Any:
