@@ -54,6 +54,13 @@ class Mask(Combinable, ABC):
     except that for a mask without edges it may return PARTIAL for any rectangle with more than 2^22 pairs, counting all
     heads. `reach` may return too many keys. `count` is the exact number of True values in `visible`. If `hides_nothing`
     is True, `visible` is True everywhere.
+
+    A mask does not know the sizes of a problem. So if its array has an axis of length 1 that stands for all queries or
+    keys, `bind` it before you ask it about pairs, as `cqs.attention` does:
+
+    >>> from cqs.masks import Dense
+    >>> Dense([[True, False, True]]).bind(batch=(), n_heads=1, n_queries=5, n_keys=3).count(range(5), range(3))
+    10
     """
 
     @property
