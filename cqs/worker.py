@@ -10,6 +10,7 @@ import numpy as np
 from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.dlpack import borrowed
+from cqs.backend.interrupts import restoring_settings
 from cqs.checks import check_listener
 from cqs.computation import Computation, joined
 from cqs.errors import BackendError, OptionError, ShapeError, TileError
@@ -148,6 +149,7 @@ class Worker:
         if not isinstance(scores.bias, ALiBi | None):
             check_bias_shape(scores.bias, self.problem, remedy)
 
+    @restoring_settings
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> TaskResult:
         """Compute the tiles of a task.
 

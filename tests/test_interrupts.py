@@ -90,10 +90,14 @@ def is_interrupted(call: Callable[[], object], functions: tuple[str, ...], n_cha
 
 
 X = np.ones((1, 4, 2), np.float32)
+PLAN = cqs.plan(X, X, X, kernel="blockwise")
+WORKER = cqs.Worker.of(PLAN, cqs.ArraySource(X, X, X))
 CALLS = {
     "attention": lambda: cqs.attention(X, X, X, kernel="numpy"),
     "gradients": lambda: cqs.attention_backward(X, X, X, X, X, X[..., 0], kernel="blockwise"),
     "map": lambda: cqs.attention_map(X, X, kernel="blockwise"),
+    "worker": lambda: WORKER.run(PLAN.task(0)),
+    "check of rows": lambda: cqs.verify.verify_rows(X, X, X, X),
 }
 PLACES = [
     ("Threads._loop", "_taken", "_leave"),

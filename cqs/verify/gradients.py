@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from cqs.backend.blas import single_threaded_blas
+from cqs.backend.interrupts import restoring_settings
 from cqs.caching import lazy_property
 from cqs.errors import OptionError
 from cqs.kernels.recomputed_weights import coarse_rows
@@ -41,6 +42,7 @@ _AREA = 1 << 18  # elements of a block of scores, queries or keys; the formula h
 _Judged = tuple[int, list[Judgement]]  # a number of rows, and what was found in them for each gradient
 
 
+@restoring_settings
 def verify_gradients(
     gradients: Sequence[Any],
     dout: Any,

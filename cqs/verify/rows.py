@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from cqs.backend.interrupts import restoring_settings
 from cqs.errors import OptionError
 from cqs.masks import Mask
 from cqs.oracle.forward import EVALUATIONS, Rows
@@ -31,6 +32,7 @@ _FEW = 4096  # elements; larger outputs need fewer evaluations of the plain form
 _EVALUATIONS_OF_MANY = 4
 
 
+@restoring_settings
 def verify_rows(
     out: Any,
     q: Any,
