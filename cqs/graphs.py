@@ -10,6 +10,7 @@ __all__ = [
     "hidden_from_checkpoints",
     "is_in_graph",
     "is_symbolic",
+    "is_traced_by_jit",
     "is_traced_by_torch",
     "is_transformed_by_torch",
     "untraced",
@@ -57,7 +58,13 @@ def is_traced_by_torch() -> bool:
     torch, tracing = _loaded(), sys.modules.get("torch.fx.experimental.proxy_tensor")
     get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
     get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
-    return torch is not None and (torch.jit.is_tracing() or get_mode() is not None or _is_faked(torch))
+    return torch is not None and (is_traced_by_jit() or get_mode() is not None or _is_faked(torch))
+
+
+def is_traced_by_jit() -> bool:
+    """Whether this runs inside `torch.jit.trace`. PyTorch is removing that, so none of its names is relied on."""
+    is_tracing: bool = getattr(getattr(_loaded(), "jit", None), "is_tracing", bool)()
+    return is_tracing
 
 
 def is_in_graph(x: object) -> bool:
@@ -90,9 +97,8 @@ def hidden_from_checkpoints() -> AbstractContextManager[object]:
     is checked only the first time, and which blocks a thread gets differs from call to call.
     """
     modes = _modes_of(_loaded())
-    if modes is None:
-        return nullcontext()
-    is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in modes._get_current_dispatch_mode_stack())
+    stack = getattr(modes, "_get_current_dispatch_mode_stack", list)()  # private, and NumPy's calls come here, too
+    is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in stack)
     return modes._disable_current_modes() if is_selective and not is_traced_by_torch() else nullcontext()
 
 
@@ -121,7 +127,7 @@ def _is_compiler_imported() -> bool:
 def _is_recorded(torch: Any) -> bool:
     """Whether PyTorch records or replaces its operators, as in `make_fx`, `FakeTensorMode` and `torch.jit.trace`."""
     modes = _modes_of(torch)
-    return modes is not None and (modes._get_current_dispatch_mode() is not None or torch.jit.is_tracing())
+    return modes is not None and (modes._get_current_dispatch_mode() is not None or is_traced_by_jit())
 
 
 def _modes_of(torch: Any) -> Any:

@@ -241,3 +241,20 @@ def qkv(tmp_path: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         np.save(tmp_path / f"{name}.npy", array)
     np.savez(tmp_path / "inputs.npz", q=q, k=k, v=v)
     return q, k, v
+
+
+@pytest.fixture
+def jit_trace() -> Any:
+    """`torch.jit.trace`, in the versions of PyTorch that have it."""
+    trace = getattr(getattr(pytest.importorskip("torch"), "jit", None), "trace", None)
+    return trace or pytest.skip("this PyTorch has no TorchScript")
+
+
+@pytest.fixture(params=["make_fx", "jit_trace"])
+def record(request: pytest.FixtureRequest) -> Any:
+    """A function that takes another and its arguments, and returns the graph of its operators."""
+    if request.param == "make_fx":
+        make_fx = pytest.importorskip("torch.fx.experimental.proxy_tensor").make_fx
+        return lambda function, *arguments: make_fx(function)(*arguments)
+    trace = request.getfixturevalue("jit_trace")
+    return lambda function, *arguments: trace(function, arguments)

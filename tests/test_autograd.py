@@ -201,7 +201,6 @@ def test_the_default_dtype_of_torch_does_not_matter(default: Any) -> None:
     assert out.grad_fn.saved_tensors[0].dtype == torch.float32
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")  # used by torch itself
 def test_forward_mode_derivatives_are_refused() -> None:
     x = torch.randn(2, 30, 8)
     with torch.autograd.forward_ad.dual_level():

@@ -254,7 +254,6 @@ def test_a_function_may_cache_what_it_computes_of_a_trained_tensor() -> None:
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), w) for out in outputs))
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's forward mode
 def test_a_dual_tensor_is_refused() -> None:
     x, forward_ad = torch.randn(1, 12, 4), torch.autograd.forward_ad
     with forward_ad.dual_level():

@@ -147,37 +147,44 @@ def test_numbers_of_other_libraries_are_taken(scale: Any) -> None:
     assert torch.equal(compiled(x), cqs.autograd.attention(x, x, x, scale=scale))
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of `torch.jit`
-def test_what_records_operators_records_attention() -> None:
-    from torch.fx.experimental.proxy_tensor import make_fx
-
+def test_what_records_operators_records_attention(record: Any) -> None:
     def attend(x: Any) -> Any:
         return cqs.autograd.attention(x, x, x, is_causal=True)
 
     x, other = (numbers(2, n, 8).detach() for n in (30, 30))
     other = other + 1
-    for recorded in (make_fx(attend)(x), torch.jit.trace(attend, x)):
-        assert torch.equal(recorded(other), attend(other))
+    assert torch.equal(record(attend, x)(other), attend(other))
 
 
 @pytest.mark.filterwarnings("ignore")  # of `torch.jit`, and of its tracer
-def test_a_scale_may_be_computed_from_a_traced_shape() -> None:
+def test_a_scale_may_be_computed_from_a_traced_shape(jit_trace: Any) -> None:
     def attend(x: Any) -> Any:
         return cqs.autograd.attention(x, x, x, scale=x.shape[-1] ** -1.0)
 
     x = numbers(2, 30, 8).detach()
-    assert torch.equal(torch.jit.trace(attend, x)(x + 1), attend(x + 1))
+    assert torch.equal(jit_trace(attend, x)(x + 1), attend(x + 1))
     with pytest.raises(OptionError, match="`scale` must be a number, which has no gradient"):
-        torch.jit.trace(lambda s: cqs.autograd.attention(x, x, x, scale=s), torch.ones((), requires_grad=True))
+        jit_trace(lambda s: cqs.autograd.attention(x, x, x, scale=s), torch.ones((), requires_grad=True))
 
 
 @pytest.mark.filterwarnings("ignore")  # of `torch.jit`, and of its tracer
-def test_a_result_is_never_stored_in_a_graph() -> None:
-    from torch.fx.experimental.proxy_tensor import make_fx
+def test_a_result_is_never_stored_in_a_graph(record: Any) -> None:
+    with pytest.raises(BackendError, match=r"`q` must not be traced.*cqs.autograd.attention"):
+        record(lambda x: x + cqs.attention(x, x, x), numbers(2, 30, 8).detach())
 
-    for trace in (torch.jit.trace, lambda function, x: make_fx(function)(x)):
-        with pytest.raises(BackendError, match=r"`q` must not be traced.*cqs.autograd.attention"):
-            trace(lambda x: x + cqs.attention(x, x, x), numbers(2, 30, 8).detach())
+
+def test_tensors_need_no_torchscript(monkeypatch: pytest.MonkeyPatch) -> None:
+    x = numbers(2, 30, 8)
+    expected = cqs.autograd.attention(x, x, x)
+    monkeypatch.delattr("torch.jit.is_tracing", raising=False)
+    assert torch.equal(cqs.autograd.attention(x, x, x), expected)
+    assert torch.equal(cqs.attention(*[x.detach()] * 3), expected)
+
+
+def test_arrays_of_numpy_need_no_stack_of_dispatch_modes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("torch.utils._python_dispatch._get_current_dispatch_mode_stack")
+    x = np.ones((2, 30, 8), np.float32)
+    np.testing.assert_allclose(cqs.attention(x, x, x), x, rtol=1e-6)
 
 
 def test_a_trace_is_noticed_by_the_function_of_pytorch_2_4(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     }
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is")  # deprecated, but PyTorch's forward mode calls it
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_block_runs_and_prints_what_the_page_says(page: Path) -> None:
     for block, printed in run_page(page):

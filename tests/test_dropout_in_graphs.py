@@ -109,7 +109,6 @@ def test_second_derivatives_work_under_a_mode_that_makes_no_graph() -> None:
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="Inductor needs a C++ compiler")
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's own imports
 @pytest.mark.parametrize("name", ["scale", "dropout_p"])
 def test_the_cache_of_inductor_does_not_keep_a_number_that_changes(name: str) -> None:
     def layer(x: Any, number: float) -> Any:

@@ -108,7 +108,7 @@ def test_a_sliced_mask_is_for_sliced_queries() -> None:
         OptionError, match="`mask` must have a function, got a part of a `BlockMask`, which has lost it"
     ):
         cqs.attention(q, k, v, mask=part)
-    part.mask_mod = whole.mask_mod
+    part.mask_mod, part.seq_lengths = whole.mask_mod, whole.seq_lengths  # newer versions adjust the lengths
     with pytest.raises(ShapeError, match="got a part of one, with 1 blocks of 32 queries; slice the queries, too"):
         cqs.attention(q, k, v, mask=part)
     q = q[:, : SIZE[0]]

@@ -165,16 +165,18 @@ def test_learned_queries_are_for_all_entries() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")  # the tracer warns of every condition in a model
-def test_a_traced_or_exported_model_computes_other_texts_and_padding() -> None:
+@pytest.mark.parametrize("how", ["jit_trace", "export"])
+def test_a_traced_or_exported_model_computes_other_texts_and_padding(how: str, request: pytest.FixtureRequest) -> None:
     huggingface.register()
     config = transformers.DistilBertConfig(vocab_size=50, dim=16, hidden_dim=16, n_layers=1, n_heads=2)
     model = transformers.AutoModel.from_config(config, attn_implementation="cqs").eval().requires_grad_(False)
     (text, other), counts = torch.randint(50, (2, 2, 12)), torch.ones(2, 12, dtype=torch.long)
-    traced = torch.jit.trace(lambda *given: model(*given)[0], (text, counts))
-    exported = torch.export.export(model, (text, counts), strict=False).module()
+    if how == "export":
+        program = torch.export.export(model, (text, counts), strict=False).module()
+    else:
+        program = request.getfixturevalue(how)(lambda *given: (model(*given)[0],), (text, counts))
     counts[1, 5:] = 0
-    for found in (traced(other, counts), exported(other, counts)[0]):
-        torch.testing.assert_close(found, model(other, counts)[0])
+    torch.testing.assert_close(program(other, counts)[0], model(other, counts)[0])
 
 
 def test_each_padded_text_has_its_own_gradients() -> None:
@@ -315,6 +317,11 @@ def test_what_bypasses_python_changes_the_mask_or_is_refused() -> None:
         mask.data = mask + 1
     with pytest.raises(RuntimeError, match="data pointer"):
         torch.utils.dlpack.to_dlpack(mask)
+
+
+@pytest.mark.usefixtures("jit_trace")
+def test_torchscript_changes_the_mask() -> None:
+    mask = causal_mask()
     torch.jit.CompilationUnit("def hide(x):\n    x[..., 1] = -7.0\n").hide(mask)
     assert (carried(mask, 4, 5)[..., 1] == -7).all()
 

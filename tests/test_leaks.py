@@ -53,7 +53,6 @@ def test_errors_in_other_threads_do_not_keep_the_inputs(workers: int, has_execut
     assert is_freed_soon(reference)
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is")  # by PyTorch, when it loads forward mode
 @pytest.mark.parametrize("with_tangents", [False, True])
 def test_a_checkpoint_that_ends_with_attention_keeps_nothing(with_tangents: bool) -> None:
     torch = pytest.importorskip("torch", "2.10")  # 2.7 leaks with any custom function that saves two results

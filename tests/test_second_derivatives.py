@@ -23,7 +23,6 @@ torch = pytest.importorskip("torch")
 func = pytest.importorskip("torch.func")
 forward_ad = torch.autograd.forward_ad
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's forward mode
 
 Function = Callable[..., Any]
 

@@ -162,7 +162,6 @@ REFUSED: dict[str, Callable[[Any], Any]] = {
 }
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of PyTorch's forward mode
 @pytest.mark.parametrize("message", REFUSED)
 def test_what_is_not_supported_says_what_to_do(message: str) -> None:
     with pytest.raises((BackendError, OptionError), match=message):

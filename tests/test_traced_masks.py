@@ -108,13 +108,8 @@ def test_a_saved_model_takes_other_numbers(torch: Any, made: Any, strict: bool) 
 
 
 @each_mask
-@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
-def test_the_numbers_are_no_constants_of_a_trace(torch: Any, made: Any) -> None:
-    from torch.fx.experimental.proxy_tensor import make_fx
-
-    layer, example = layer_of(torch, made), (torch.tensor(X), torch.tensor(NUMBERS[0]))
-    assert_like_plain_calls(torch, torch.jit.trace(layer, example), made)
-    assert_like_plain_calls(torch, make_fx(layer)(*example), made)
+def test_the_numbers_are_no_constants_of_a_trace(torch: Any, made: Any, record: Any) -> None:
+    assert_like_plain_calls(torch, record(layer_of(torch, made), torch.tensor(X), torch.tensor(NUMBERS[0])), made)
 
 
 @each_mask
@@ -148,7 +143,6 @@ def test_more_tensors_than_an_operator_takes_break_the_graph(torch: Any, n_tenso
 
 
 @pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.lengthy)])
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script_method")
 def test_tensors_of_a_mask_may_change_before_the_backward_pass(torch: Any, backend: str) -> None:
     if backend == "inductor" and shutil.which("g++") is None:
         pytest.skip("needs a C++ compiler")
@@ -174,13 +168,13 @@ def test_tensors_of_a_mask_may_change_before_the_backward_pass(torch: Any, backe
     )
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.trace", "ignore:torch.as_tensor results")
-def test_a_trace_takes_lists_and_numbers_of_numpy_beside_a_tensor(torch: Any) -> None:
+@pytest.mark.filterwarnings("ignore:torch.as_tensor results")
+def test_a_trace_takes_lists_and_numbers_of_numpy_beside_a_tensor(torch: Any, jit_trace: Any) -> None:
     def made(n: Any) -> Any:
         texts = Documents([n.shape[1] // 2] * 2, is_causal=True, window=n[0, 0])
         return texts & KeyLengths(n[:, 0], np.array([4, 9, 16])) | SlidingWindow(np.int64(1), offset=n[0, 1])
 
-    program = torch.jit.trace(layer_of(torch, made), (torch.tensor(X), torch.tensor(NUMBERS[0])))
+    program = jit_trace(layer_of(torch, made), (torch.tensor(X), torch.tensor(NUMBERS[0])))
     assert_like_plain_calls(torch, program, made)
 
 

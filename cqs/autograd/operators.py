@@ -19,7 +19,7 @@ from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
 from cqs.errors import BackendError
-from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
+from cqs.graphs import is_traced_by_jit, is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Mask
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.masks.reading import read_tensor
@@ -227,8 +227,7 @@ def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
 
 def _as_float(x: Any) -> Any:
     """Convert a number of NumPy, as PyTorch's attention does. In `torch.jit.trace`, `width ** -0.5` is a tensor."""
-    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
-    if is_tracing and isinstance(x, torch.Tensor) and not may_have_derivative(x):
+    if is_traced_by_jit() and isinstance(x, torch.Tensor) and not may_have_derivative(x):
         return float(x)
     return float(x) if isinstance(x, (np.floating, np.ndarray)) and x.ndim == 0 else x
 
