@@ -97,7 +97,7 @@ def hidden_from_checkpoints() -> AbstractContextManager[object]:
     is checked only the first time, and which blocks a thread gets differs from call to call.
     """
     modes = _modes_of(_loaded())
-    stack = getattr(modes, "_get_current_dispatch_mode_stack", list)()  # private, and NumPy's calls come here, too
+    stack: list[object] = getattr(modes, "_get_current_dispatch_mode_stack", list)()  # private; NumPy must not need it
     is_selective = any(type(x).__module__ == "torch.utils.checkpoint" for x in stack)
     return modes._disable_current_modes() if is_selective and not is_traced_by_torch() else nullcontext()
 
