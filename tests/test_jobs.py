@@ -264,7 +264,7 @@ def test_without_links_a_run_waits_for_the_manifest_of_another(job: Path, monkey
     assert directory.create(manifest(13)) == first
     (job / "job.json").write_text("")
     monkeypatch.setattr("cqs.jobs.directory._PATIENCE", 0.01)
-    with pytest.raises(OptionError, match="start another job, or remove this one"):
+    with pytest.raises(OptionError, match="remove the directory if it holds nothing but a job"):
         directory.manifest()
 
 

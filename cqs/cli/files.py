@@ -1,5 +1,6 @@
 """Inputs in .npy, .npz, .safetensors and Zarr files, and checks of output paths."""
 
+import errno
 import lzma
 import os
 import pickle
@@ -19,6 +20,8 @@ from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
+from cqs.sources.npy import read_header
+from cqs.sources.on_disk import remedy_for_damage
 from cqs.sources.overlap import is_in
 from cqs.units import format_bytes, shortened
 
@@ -74,7 +77,8 @@ def read_archive(
     """
     if os.path.isdir(path) or not _is_archive(path):
         rule = f"be an .npz archive or a .safetensors file with {_listed(needed)}, if it is the only input"
-        raise OptionError.of(path, rule, "another kind of file", "or give each as a .npy or Zarr file")
+        remedy = remedy_for_damage(path, "or give each as a .npy or Zarr file")
+        raise OptionError.of(path, rule, "another kind of file", remedy)
     _refuse_pickles(path)
     names, arrays = (read_safetensors if is_safetensors(path) else _read_npz)(path, [*needed, *optional])
     if not set(needed) <= set(arrays):
@@ -86,7 +90,9 @@ def read_archive(
 def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, npt.NDArray[Any]]]:
     try:
         names, arrays = read_npz(path, wanted)
-    except _UNREADABLE as error:
+    except (*_UNREADABLE, OSError) as error:
+        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):  # of bzip2, and of a wrong offset
+            raise
         raise _unreadable(path, "a complete .npz archive of numbers", error) from None
     return names, {name: _as_saved(x) for name, x in arrays.items()}
 
@@ -107,7 +113,7 @@ def input_of(path: str) -> FileInput:
         return path
     _refuse_archive(path)
     try:
-        array = np.load(path, mmap_mode="r", allow_pickle=False)
+        array = _mapped(path)
     except (*_UNREADABLE, OSError):  # Windows reports a truncated file as a lack of memory
         return path  # reading it later raises an error that explains the problem
     return path if array.flags.c_contiguous else read_array(path, path)
@@ -121,7 +127,7 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
         raise OptionError.of(option, "be a .npy file", f"the directory {path}", "save the array by `np.save`")
     _refuse_archive(path)
     try:
-        array: np.memmap[Any, Any] = np.lib.format.open_memmap(path, "r")
+        array = _mapped(path)
     except (*_UNREADABLE, OSError) as error:
         if isinstance(error, OSError) and getattr(error, "winerror", None) != _BEYOND_THE_END:
             raise
@@ -129,6 +135,14 @@ def read_array(option: str, path: str) -> npt.NDArray[Any]:
     if (n_spare := os.path.getsize(path) - array.offset - array.nbytes) > 0:
         raise OptionError.of(path, "end where its header says", f"{format_bytes(n_spare)} more", "write it again")
     return _as_saved(array)
+
+
+def _mapped(path: str) -> np.memmap[Any, Any]:
+    """Map a .npy file. Its header is checked first, since some invalid ones make NumPy crash."""
+    with open(path, "rb") as file:
+        read_header(file)
+    array: np.memmap[Any, Any] = np.lib.format.open_memmap(path, "r")
+    return array
 
 
 def is_loaded(x: FileInput) -> bool:
@@ -171,7 +185,7 @@ def _refuse_missing(name: str, path: str) -> None:
     refuse_url(name, path, "download it, or give an array of `zarr.open_array` to `cqs.attention` in Python")
     if not os.path.lexists(path):
         remedy = "check its name" if os.path.isabs(path) else f"there is none of that name in {os.getcwd()}"
-        raise OptionError.of(name, "be a file that exists", path, remedy)
+        raise OptionError.of(name, "be a file that exists", path if path.isprintable() else repr(path), remedy)
     refuse_pipe(name, path)
 
 
@@ -207,7 +221,7 @@ def _is_archive(path: str) -> bool:
 
 def _unreadable(path: str, expected: str, error: Exception) -> OptionError:
     reason = str(error).partition("\n")[0] or type(error).__name__
-    return OptionError.of(path, f"be {expected}", f"a file that NumPy refuses ({reason})", "write it again")
+    return OptionError.of(path, f"be {expected}", f"a file that NumPy refuses ({reason})", remedy_for_damage(path))
 
 
 def check_output(option: str, path: str, inputs: Sequence[str], force: bool, kinds: Sequence[str] = (".npy",)) -> Path:

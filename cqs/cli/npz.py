@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from cqs.sources.npy import read_header
+
 __all__ = ["read_npz"]
 
 _SMALL = 1 << 20  # bytes of an array that is simply loaded
@@ -32,13 +34,12 @@ def read_npz(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[str, npt
 def _mapped(path: str, archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> npt.NDArray[Any] | None:
     """Map a member. None if it is left to NumPy, which also says what is wrong with an invalid one."""
     with archive.open(member) as npy:
-        is_first_version = np.lib.format.read_magic(npy) == (1, 0)
-        read = np.lib.format.read_array_header_1_0 if is_first_version else np.lib.format.read_array_header_2_0
-        (shape, is_fortran, dtype), start = read(npy), npy.tell()
+        shape, is_fortran, dtype, start = read_header(npy)
         n_spare = member.file_size - start - prod(shape) * dtype.itemsize
-        if n_spare > 0 and not dtype.hasobject:  # NumPy would stop before the end, and so before the checksum
-            raise ValueError(f"{member.filename} has {n_spare} bytes more than its header says")
-        if dtype.hasobject or n_spare or member.compress_type != zipfile.ZIP_STORED or member.file_size <= _SMALL:
+        if n_spare and not dtype.hasobject:  # NumPy would stop before the checksum, or allocate what the header says
+            than = "more" if n_spare > 0 else "fewer"
+            raise ValueError(f"{member.filename} has {abs(n_spare)} bytes {than} than its header says")
+        if dtype.hasobject or member.compress_type != zipfile.ZIP_STORED or member.file_size <= _SMALL:
             return None
         while npy.read(_SMALL):  # at the end, `zipfile` compares the checksum
             pass

@@ -98,7 +98,7 @@ def whole(text: str) -> int:
         number = int(text) if text.lstrip("+-").isdigit() else float(text)
     except ValueError:
         number = -1
-    if not 0 <= number <= _MOST or number != number // 1:
+    if not 0 <= number <= _MOST or number != number // 1 or text.endswith(".000"):  # that may mean thousands
         raise argparse.ArgumentTypeError(f"must be a whole number such as 4096 or 1e6, got {text!r}")
     return int(number)
 

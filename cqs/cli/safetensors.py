@@ -6,7 +6,6 @@ The file begins with the length of a header, in 8 bytes. That is JSON with the d
 import json
 import os
 from collections.abc import Iterable
-from math import prod
 from typing import Any
 
 import numpy as np
@@ -14,6 +13,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
 from cqs.errors import DTypeError, OptionError
+from cqs.sources.on_disk import remedy_for_damage
 
 __all__ = ["is_safetensors", "read_safetensors"]
 
@@ -43,9 +43,7 @@ def read_safetensors(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[
             entries = {name: header[name] for name in wanted if name in header}
             data = np.memmap(file, np.uint8, "r").view(np.ndarray)[8 + length :]
             arrays = {name: _array(name, entry, data) for name, entry in entries.items()}
-            end = max((x["data_offsets"][1] for name, x in header.items() if name != "__metadata__"), default=0)
-            if end != len(data):
-                raise ValueError(f"its arrays have {end} bytes, but {len(data)} follow its header")
+            _check_offsets([x["data_offsets"] for name, x in header.items() if name != "__metadata__"], len(data))
         except DTypeError:
             raise
         except (ValueError, TypeError, LookupError, OverflowError, RecursionError) as error:
@@ -53,14 +51,26 @@ def read_safetensors(path: str, wanted: Iterable[str]) -> tuple[list[str], dict[
     return [str(name) for name in header if name != "__metadata__"], arrays
 
 
+def _check_offsets(offsets: list[list[int]], n_bytes: int) -> None:
+    """Raise a `ValueError` unless each byte after the header belongs to exactly one array, as the format demands."""
+    end = 0
+    for start, stop in sorted(offsets):
+        if start != end or stop < start:
+            raise ValueError(f"an array ends at byte {end}, and the next is from {start} to {stop}")
+        end = stop
+    if end != n_bytes:
+        raise ValueError(f"its arrays have {end} bytes, but {n_bytes} follow its header")
+
+
 def _array(name: str, entry: dict[str, Any], data: npt.NDArray[Any]) -> npt.NDArray[Any]:
     if entry["dtype"] not in _DTYPES:
         raise DTypeError.of(name, f"have one of the types {', '.join(_DTYPES)}", entry["dtype"], "convert it first")
     dtype, shape, (start, stop) = dtype_of(np, _DTYPES[entry["dtype"]]), entry["shape"], entry["data_offsets"]
-    if min(start, *shape, 0) < 0 or stop > len(data) or stop - start != prod(shape) * np.dtype(dtype).itemsize:
+    if min(start, *shape, 0) < 0 or stop > len(data):
         raise ValueError(f"the bytes of {name} are not all there")
     return data[start:stop].view(dtype).reshape(shape)
 
 
 def _damaged(path: str, reason: str) -> OptionError:
-    return OptionError.of(path, "be a complete .safetensors file", f"one that is not ({reason})", "write it again")
+    got = f"one that is not ({reason})"
+    return OptionError.of(path, "be a complete .safetensors file", got, remedy_for_damage(path))

@@ -21,7 +21,8 @@ from cqs.worker import TaskResult
 
 __all__ = ["MANIFEST", "JobDirectory"]
 
-MANIFEST, _RESULTS, _NAME = "job.json", "results", re.compile(r"[0-9]{6,}\.npz")
+MANIFEST, _RESULTS, _NAME = "job.json", "results", re.compile(r"([1-9][0-9]*)?[0-9]{6}\.npz")
+_CLUTTER = (".DS_Store", "desktop.ini", "Thumbs.db", ".gitkeep")  # found in directories that look empty
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EINVAL)
 _PATIENCE = 5.0  # seconds to wait for another run to write its manifest
 
@@ -86,7 +87,7 @@ class JobDirectory:
             return None
         except (ValueError, OSError) as error:
             reason = getattr(error, "strerror", None) or error
-            remedy = "start another job, or remove this one"
+            remedy = "choose another name, or remove the directory if it holds nothing but a job"
             raise OptionError.of(
                 "job", f"have a {MANIFEST} that can be read", f"{self.path}: {reason}", remedy
             ) from None
@@ -165,7 +166,7 @@ class JobDirectory:
         """
         self._check_owner(manifest)
         damaged = []
-        for i in list(self._numbers()):
+        for i in [i for i in self._numbers() if i < manifest.n_tasks]:
             with suppress(OSError):
                 if not is_whole(self._of(i), _owner(manifest, i), is_read=True):
                     self._of(i).unlink(missing_ok=True)
@@ -231,6 +232,6 @@ def _owner(manifest: Manifest, i: int) -> str:
 
 
 def _is_ours(path: Path) -> bool:
-    """Whether a file or directory was left by a run that was killed before it could begin the job."""
+    """Whether a file or directory was left by a run that was killed before it could begin the job, or is clutter."""
     is_empty_results = path.name == _RESULTS and path.is_dir() and not any(path.iterdir())
-    return is_empty_results or path.name.startswith(f".{MANIFEST}.")
+    return is_empty_results or path.name.startswith(f".{MANIFEST}.") or path.name in _CLUTTER

@@ -313,8 +313,12 @@ class _Lengths(tuple[int, ...]):
 
 
 def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:
-    """Whether these look like a document number for each token, which other libraries use, rather than lengths."""
-    return len(lengths) == n_tokens > 1 and sum(lengths) != n_tokens and list(lengths) == sorted(lengths)
+    """Whether these look like a document number for each token, which other libraries use, rather than lengths.
+
+    Those of three equal documents add up to the number of tokens, but lengths hardly begin with four zeros.
+    """
+    is_ascending = len(lengths) == n_tokens > 1 and list(lengths) == sorted(lengths)
+    return is_ascending and (sum(lengths) != n_tokens or not any(lengths[:4]))
 
 
 def _readable(ids: Any) -> Any:

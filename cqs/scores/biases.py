@@ -190,7 +190,7 @@ def check_bias(bias: Array | Relative, like: Array, problem: AttentionProblem) -
     if dtype_name(numbers) == "bool":
         raise DTypeError.of("bias", "be numbers to add", "bool", "booleans that hide scores are a `mask`")
     if dtype_name(numbers) not in DTYPES:
-        rule = f"have one of the types {', '.join(DTYPES)}"
+        rule = f"have one of the types {', '.join(DTYPES)} in native byte order"
         raise DTypeError.of("bias", rule, dtype_name(numbers), "convert it first")
     check_bias_shape(bias, problem)
     namespace_of(q=like, bias=numbers)  # checks that both are of one library, on one device

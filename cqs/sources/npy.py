@@ -4,6 +4,7 @@ They are never memory-mapped. The system would count the mapped pages as memory 
 truncated file would kill the process.
 """
 
+import io
 import os
 import platform
 import weakref
@@ -13,7 +14,7 @@ from itertools import product
 from math import prod
 from operator import mul
 from tokenize import TokenError
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -22,12 +23,14 @@ from cqs.backend.arrays import dtype_of
 from cqs.caching import lazy_property
 from cqs.errors import SourceError
 from cqs.sources.files import Stamp, changed_error, read_at, settle
-from cqs.sources.on_disk import absolute, native
+from cqs.sources.on_disk import absolute, native, remedy_for_damage
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
 from cqs.units import format_bytes
 
-__all__ = ["NpyInput", "runs"]
+__all__ = ["NpyInput", "read_header", "runs"]
+
+_LONGEST_HEADER = 1 << 14  # bytes; NumPy refuses a longer one only after it has read all of it
 
 
 class NpyInput:
@@ -66,7 +69,7 @@ class NpyInput:
         except OSError as error:
             raise SourceError(f"{self.path} cannot be read: {error.strerror}; check the path") from None
         try:
-            self.shape, stored, self._offset = _read_header(self.path, self._file)
+            self.shape, stored, self._offset = _checked_header(self.path, self._file)
             self.dtype, self._is_native = native(stored), stored.isnative
             self.stamp = Stamp.of(self._file.fileno())
             self._check_size()
@@ -167,29 +170,45 @@ _UNREADABLE = (
 )  # fmt: skip
 
 
-def _read_header(path: str, file: Any) -> tuple[tuple[int, ...], np.dtype[Any], int]:
-    """Return the shape, the dtype, and the offset of the data."""
+def read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any], int]:
+    """Return the shape of a .npy file, whether it is in Fortran order, its dtype, and the offset of its data.
+
+    Raises
+    ------
+    ValueError
+        If the header is invalid. The message is one line.
+    """
+    head = io.BytesIO(file.read(_LONGEST_HEADER))
     try:
-        version = np.lib.format.read_magic(file)
+        version = np.lib.format.read_magic(head)
         if version not in ((1, 0), (2, 0), (3, 0)):
             raise ValueError(f"version {version[0]}.{version[1]}")
         # version 3 differs from 2 only in the encoding of field names, which arrays of numbers do not have
         read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-        shape, is_fortran, dtype = read(file)
-        if any(n < 0 for n in shape):
-            raise ValueError(f"shape {shape}")
+        shape, is_fortran, dtype = read(head)
+    except _UNREADABLE as error:
+        raise ValueError(str(error).partition("\n")[0] or type(error).__name__) from None
+    if any(n < 0 for n in shape) or dtype.shape:
+        raise ValueError(f"shape {shape} of {dtype}")
+    return shape, is_fortran, dtype, head.tell()
+
+
+def _checked_header(path: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any], int]:
+    """Return the shape, the dtype, and the offset of the data of a file that can be read by rows."""
+    try:
+        shape, is_fortran, dtype, offset = read_header(file)
     except OSError as error:
         raise SourceError(f"{path} cannot be read: {error.strerror}; check the path") from None
-    except _UNREADABLE as error:
-        reason = str(error).partition("\n")[0] or type(error).__name__
-        raise SourceError(f"{path} is not a complete .npy file ({reason}); write it with `np.save`") from None
+    except ValueError as error:
+        remedy = remedy_for_damage(path, "write it with `np.save`")
+        raise SourceError(f"{path} is not a complete .npy file ({error}); {remedy}") from None
     if dtype == np.dtype("V2"):  # how `np.save` writes the bfloat16 of ml_dtypes, and no other common dtype
         dtype = dtype_of(np, "bfloat16")
     if dtype.hasobject:
         raise SourceError(f"{path} holds Python objects; convert it to numbers")
     if is_fortran and len(shape) > 1:
         raise SourceError(f"{path} is in Fortran order; write it again with `np.save(path, np.ascontiguousarray(x))`")
-    return shape, dtype, file.tell()
+    return shape, dtype, offset
 
 
 def runs(shape: tuple[int, ...], bounds: tuple[range, ...], joins: bool = True) -> tuple[int, Iterator[int]]:
