@@ -91,9 +91,9 @@ def _by_shortcut(
     named = dict(zip(["q", "k", "v", *names], views, strict=True))
     forms: dict[str, Hashable] = {name: (x.shape, x.strides, x.dtype) for name, x in named.items()}
     if not isinstance(options.get("mask"), Mask | None):
-        forms["mask"] = _padding(options["mask"])
-        if forms["mask"] is None:
+        if (padding := _padding(options["mask"])) is None:
             return None
+        forms["mask"], options = padding[0], options | {"mask": padding[1]}
     kind = _kind_of(usual_threads(arrays[0]), MAY_USE_AMX.get(), **options | forms)
     if not kind.is_checked:
         given = {name: x for name, x in (defaults | options).items() if name not in ("progress", "on_event")}
@@ -111,10 +111,11 @@ def _by_shortcut(
     return (out, hand_out(result.lse.copy())) if options.get("return_lse") else out  # it is a view of a larger array
 
 
-def _padding(mask: object) -> Hashable | None:
-    """Describe a small array of booleans that only hides padding, `(*B, 1, 1, S)`; None for anything else.
+def _padding(mask: object) -> tuple[Hashable, Array] | None:
+    """Describe and copy a small array of booleans that only hides padding, `(*B, 1, 1, S)`; None for anything else.
 
-    The description is its shape, the shape without axes that only repeat, and the rule that the array amounts to.
+    The description is its shape, the shape without axes that only repeat, and the rule that the array amounts to. The
+    copy is for the plan: if another thread changed the array meanwhile, later calls would get the plan of other rules.
     """
     viewed = plain_views([mask])
     if viewed is None or (array := viewed[0][0]).dtype != bool or array.ndim < 2:
@@ -122,8 +123,10 @@ def _padding(mask: object) -> Hashable | None:
     own = unexpanded(array)
     if prod(own.shape[-3:-1]) != 1 or not 0 < own.size <= _MOST_FLAGS:
         return None
-    rule = padding_of(own.reshape(*own.shape[:-3], -1))
-    return None if rule is None else (array.shape, own.shape, rule)
+    own = own.copy()
+    if (rule := padding_of(own.reshape(*own.shape[:-3], -1))) is None:
+        return None
+    return (array.shape, own.shape, rule), own if own.shape == array.shape else np.broadcast_to(own, array.shape)
 
 
 @dataclass(slots=True)

@@ -103,6 +103,20 @@ def test_an_array_that_hides_padding_takes_it_and_may_change(library: str) -> No
     assert_exact(cqs.attention(*arrays, **options), *arrays, **options)
 
 
+def test_an_array_that_changes_during_a_call_does_not_spoil_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen, prepare_call = np.arange(30)[None] < 5, cqs.shortcut.prepare_call
+
+    def refilled_first(*arrays: Any, **options: Any) -> Any:
+        seen[...] = True  # as another thread might
+        return prepare_call(*arrays, **options)
+
+    cqs.shortcut.forget_shortcuts()
+    monkeypatch.setattr(cqs.shortcut, "prepare_call", refilled_first)
+    cqs.attention(X, X, X, mask=seen)
+    later = np.arange(30)[None] < 5
+    assert_exact(cqs.attention(X, X, X, mask=later), X, X, X, mask=later)
+
+
 @pytest.mark.parametrize("shape", [(1, 1), (2, 1, 1, 1), (1, 30), (4, 1, 30), (30, 1), (1, 1, 1, 30)], ids=str)
 def test_arrays_of_other_shapes_are_not_confused(shape: tuple[int, ...]) -> None:
     for n_seen in (0, 1, 33):
