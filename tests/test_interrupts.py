@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count, product
 from pathlib import Path
 from typing import Any
@@ -67,19 +68,21 @@ def test_array_code_can_stop_between_any_two_blocks_of_keys(monkeypatch: pytest.
     assert check.call_count >= 5
 
 
-def is_interrupted(call: Callable[[], object], functions: tuple[str, ...], n_chances: int) -> bool:
+def is_interrupted(
+    call: Callable[[], object], functions: tuple[str, ...], n_chances: int, kind: type[BaseException]
+) -> bool:
     """Interrupt a call in some functions, after so many chances, if it has as many. That must leave nothing changed."""
     chances, before = count(), (np.geterr(), blas_threads())
 
     def profile(frame: Any, event: str, _: object) -> None:
         # Python handles signals when a function begins, and after one that is written in C
         if event in ("call", "c_return") and frame.f_code.co_qualname in functions and next(chances) == n_chances:
-            raise KeyboardInterrupt
+            raise kind
 
     sys.setprofile(profile)
     try:
         call()
-    except KeyboardInterrupt:
+    except kind:
         pools.raise_if_stopped()
         assert pools._active is None  # which would keep its buffers
         assert (np.geterr(), blas_threads()) == before
@@ -106,10 +109,12 @@ PLACES = [
 ]
 
 
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError])  # the second as by a handler of SIGALRM
 @pytest.mark.parametrize(("name", "functions"), [("attention", PLACES[0]), *product(CALLS, PLACES[1:])], ids=str)
-def test_an_interrupt_at_any_moment_leaves_nothing_changed(name: str, functions: tuple[str, ...]) -> None:
+def test_an_interrupt_at_any_moment_leaves_nothing_changed(name: str, functions: tuple[str, ...], kind: Any) -> None:
     with ThreadPoolExecutor(1) as pool:  # so that a failure leaves the state of this thread alone
-        assert next(n for n in count() if not pool.submit(is_interrupted, CALLS[name], functions, n).result()) > 2
+        attempt = partial(pool.submit, is_interrupted, CALLS[name], functions)
+        assert next(n for n in count() if not attempt(n, kind).result()) > 2
 
 
 _IMPORTS = """

@@ -4,7 +4,11 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Iterator
+from itertools import count
+from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -12,6 +16,7 @@ from engine_cases import BrokenError
 
 import cqs
 from cqs.backend import threads as pools
+from cqs.backend.pool import Pool
 from cqs.backend.threads import compute_threads
 from cqs.engines import LocalEngine
 
@@ -31,6 +36,13 @@ def end_all() -> None:
 
 def ours() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name.startswith("cqs-compute")}
+
+
+def assert_all_end() -> None:
+    until = time.perf_counter() + 60
+    while ours() and time.perf_counter() < until:
+        time.sleep(0.001)
+    assert not ours()
 
 
 def share(n_threads: int) -> None:
@@ -80,10 +92,65 @@ def test_threads_are_ended_if_anybody_failed_even_if_another_leaves_last() -> No
         assert failed.wait(60)
         assert ours()
     other.join()
-    until = time.perf_counter() + 60
-    while ours() and time.perf_counter() < until:
-        time.sleep(0.001)
-    assert not ours()
+    assert_all_end()
+
+
+def test_the_threads_of_a_pool_that_is_dropped_end() -> None:
+    share(3)
+    pools._resting.clear()
+    assert_all_end()
+
+
+def test_work_that_no_thread_can_take_is_not_kept() -> None:
+    pool, work = Pool(), lambda: None
+    pool.size, held = 1, weakref.ref(work)
+    with patch.object(threading.Thread, "start", side_effect=RuntimeError), pytest.raises(RuntimeError):
+        pool.submit(work)
+    del work
+    assert held() is None
+
+
+def test_no_handler_of_signals_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("signal.signal", Mock(side_effect=AssertionError))  # that would remove handlers written in C
+    share(3)
+
+
+def times_out(n_chances: int) -> bool:
+    """Raise an exception as a signal handler would, after so many chances while threads are started and woken."""
+    chances, pool = count(), Pool()
+
+    def profile(_: Any, event: str, __: object) -> None:
+        if event in ("call", "c_return") and next(chances) == n_chances:
+            raise TimeoutError
+
+    pool.size = 2
+    try:
+        sys.setprofile(profile)
+        for _ in range(3):
+            pool.submit(int)
+        sys.setprofile(None)
+    except TimeoutError:
+        return True
+    finally:
+        sys.setprofile(None)
+        pool.shutdown()
+    return False
+
+
+def test_a_time_limit_at_any_moment_leaves_no_thread_waiting() -> None:
+    assert next(n for n in count() if not times_out(n)) > 20
+    assert_all_end()
+
+
+def test_python_waits_for_threads_that_still_compute() -> None:
+    code = """
+import time
+from cqs.backend.pool import Pool
+pool = Pool()
+pool.size = 1
+pool.submit(lambda: time.sleep(0.2) or print("done"))
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120) == "done\n"
 
 
 @pytest.mark.parametrize("before", ["cqs.attention(x, x, x)", "no_call_before = True"])

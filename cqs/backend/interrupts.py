@@ -17,7 +17,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def restoring_settings(function: Function) -> Function:
-    """Decorate a function, so that after Ctrl-C, NumPy's warnings, AMX and the threads of BLAS are set as before.
+    """Decorate a function, so that after an exception, NumPy's warnings, AMX and the threads of BLAS are as before.
 
     `with` is not enough: an interrupt in `__enter__` or `__exit__` skips the rest of it.
     """
@@ -27,7 +27,7 @@ def restoring_settings(function: Function) -> Function:
         errors, may_use_amx, is_nested = np.geterr(), MAY_USE_AMX.get(), blas.is_inside()
         try:
             return function(*args, **kwargs)
-        except KeyboardInterrupt:
+        except BaseException:  # the handler of a time limit may raise anything
             np.seterr(**errors)
             MAY_USE_AMX.set(may_use_amx)
             if not is_nested:

@@ -8,8 +8,6 @@ import threading
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 
-from cqs.backend.interrupts import delayed_interrupts
-
 __all__ = ["Lender"]
 
 Work = Callable[[], None]
@@ -40,7 +38,7 @@ class Lender:
             n_needed = min(self._n_idle, len(self._requests))
             self._n_idle -= n_needed
         if n_needed:
-            with delayed_interrupts(), suppress(RuntimeError):  # without help, each call does its own work
+            with suppress(RuntimeError):  # without help, each call does its own work
                 for _ in range(n_needed):
                     self._start(self._serve)
 

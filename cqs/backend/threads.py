@@ -10,7 +10,6 @@ from typing import Any, Generic, TypeVar
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
-from cqs.backend.interrupts import delayed_interrupts
 from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
 from cqs.backend.pool import Pool
@@ -118,7 +117,7 @@ class Threads:
         try:
             if n_helpers > 0:
                 modes = Modes.of_this_thread()
-                with delayed_interrupts(), suppress(RuntimeError):  # Python starts no threads while it shuts down
+                with suppress(RuntimeError):  # Python starts no threads while it shuts down
                     self._ask(queue, min(n_threads - 1, n_helpers))
                     for n in range(1, n_helpers + 1):
                         # noted first: if no thread can be started, `submit` raises, but another may still run it
