@@ -58,9 +58,7 @@ def next_token(model: Any, cache: Any, implementation: str) -> None:
     model.config._attn_implementation = implementation  # `set_attn_implementation` takes milliseconds
     n_texts, n_tokens = len(cache.layers[0].keys), int(cache.get_seq_length()) + 1
     is_text = torch.arange(n_tokens) >= PADDING * torch.arange(n_texts)[:, None]
-    model(
-        torch.ones(n_texts, 1, dtype=torch.int64), is_text, None, cache
-    )  # the name of the last depends on the version
+    model(torch.ones(n_texts, 1, dtype=torch.int64), is_text, None, cache)  # whose keyword depends on the version
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import json
 import zipfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -42,6 +43,11 @@ def test_a_header_is_not_read_to_the_length_that_it_claims(tmp_path: Path) -> No
         assert file.tell() < 1 << 16
 
 
+def test_a_header_may_come_in_small_parts(tmp_path: Path) -> None:
+    with (tmp_path / "k.npy").open("rb") as file:
+        assert read_header(Mock(read=lambda n: file.read(min(n, 64))))[0] == (2, 300, 16)
+
+
 def test_an_archive_that_has_lost_a_byte_is_named(cli: Run) -> None:
     content = Path("inputs.npz").read_bytes()
     Path("x.npz").write_bytes(content[:500] + content[501:])
@@ -68,7 +74,7 @@ def test_numbers_of_three_equal_documents_are_not_taken_for_lengths(cli: Run) ->
 
 
 def test_a_point_between_thousands_is_not_taken_for_a_decimal_one(cli: Run) -> None:
-    assert_refused(cli("run inputs.npz --window 1.000 -o out.npy"), "must be a whole number")
+    assert_refused(cli("run inputs.npz --window 1.000 -o out.npy"), "may mean thousands")
 
 
 def test_a_job_leaves_other_files_among_its_results_alone(qkv: Arrays, job: Path) -> None:

@@ -98,8 +98,10 @@ def whole(text: str) -> int:
         number = int(text) if text.lstrip("+-").isdigit() else float(text)
     except ValueError:
         number = -1
-    if not 0 <= number <= _MOST or number != number // 1 or text.endswith(".000"):  # that may mean thousands
+    if not 0 <= number <= _MOST or number != number // 1:
         raise argparse.ArgumentTypeError(f"must be a whole number such as 4096 or 1e6, got {text!r}")
+    if re.fullmatch(r"[1-9]\d{0,2}\.000", text):
+        raise argparse.ArgumentTypeError(f"must be a whole number, got {text!r}, which may mean thousands")
     return int(number)
 
 

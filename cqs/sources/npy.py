@@ -178,7 +178,10 @@ def read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any], 
     ValueError
         If the header is invalid. The message is one line.
     """
-    head = io.BytesIO(file.read(_LONGEST_HEADER))
+    content = b""
+    while part := file.read(_LONGEST_HEADER - len(content)):  # a file system may return less than it is asked for
+        content += part
+    head = io.BytesIO(content)
     try:
         version = np.lib.format.read_magic(head)
         if version not in ((1, 0), (2, 0), (3, 0)):
