@@ -12,6 +12,7 @@ import numpy as np
 
 from cqs.events import BytesRead, Emit
 from cqs.kernels import KeyChunk
+from cqs.locks import new_lock
 from cqs.machine import has_threads
 from cqs.problem import bytes_of
 from cqs.schedule.task import HeadBlock, PlannedRead, Read
@@ -111,7 +112,7 @@ class ReadAhead:
         self._direct = Direct(source, emit)
         self._order = order
         self._limit = limit
-        self._lock = threading.RLock()  # held by `with`, see `cqs.engines.turns.Turns`
+        self._lock = new_lock()  # held by `with`, see `cqs.engines.turns.Turns`
         self._changed = threading.Condition(self._lock)
         self._ready: deque[tuple[int, Read, Loaded | BaseException]] = deque()
         self._held_bytes = 0

@@ -1,11 +1,11 @@
 """Task results in the order of their tasks, each exactly once."""
 
-import threading
 from collections import Counter
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
 from cqs.errors import TileError
+from cqs.locks import new_lock
 from cqs.schedule import Plan, Task
 
 __all__ = ["InOrder"]
@@ -36,7 +36,7 @@ class InOrder(Generic[R]):
         self._waiting: dict[int, R] = {}
         self._next = 0  # index of the task whose turn it is
         self._refusal: str | None = None  # why no more results are accepted
-        self._lock = threading.RLock()
+        self._lock = new_lock()
 
     @property
     def n_added(self) -> int:

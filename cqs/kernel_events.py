@@ -1,6 +1,5 @@
 """Events of a kernel call: how far it has come, and that it has ended. All kinds of workers emit them."""
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import prod
@@ -8,6 +7,7 @@ from time import perf_counter
 
 from cqs.backend.threads import watched_by
 from cqs.events import Emit, Event, TileAdvanced, TileDone
+from cqs.locks import new_lock
 from cqs.schedule import Bundle, Task
 
 __all__ = ["kernel_events"]
@@ -23,7 +23,7 @@ def kernel_events(emit: Emit, task: Task, bundle: Bundle, heads: tuple[int, ...]
 @contextmanager
 def _emitting(emit: Callable[[Event], object], task: int, bundle: Bundle, n_heads: int) -> Iterator[None]:
     n_rows, n_columns = bundle.shape
-    lock, n_done = threading.Lock(), 0.0
+    lock, n_done = new_lock(), 0.0
     start = last = perf_counter()
 
     def watch(n_more: float) -> None:

@@ -1,6 +1,5 @@
 """Progress of a run: a bar in the terminal, lines in a log, or calls of a function."""
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from cqs.checks import check_listener
 from cqs.errors import OptionError
 from cqs.events import Emit, Event, ResultLoaded, TileAdvanced, TileDone
+from cqs.locks import new_lock
 from cqs.machine import has_threads
 from cqs.schedule import Plan, Task
 from cqs.schedule.settings import head_block
@@ -98,7 +98,7 @@ def _reporting(progress: Progress, emit: Emit) -> Iterator[Report]:
 
 def counting(report: Report, n_tasks: int, accept: Callable[[Result], object]) -> Callable[[Result], None]:
     """Return a function for any thread that passes the result of a task on, and then reports how many there were."""
-    lock, n_done = threading.RLock(), count(1)  # so that progress is reported in order
+    lock, n_done = new_lock(), count(1)  # so that progress is reported in order
 
     def counted(result: Result) -> None:
         with lock:
@@ -122,7 +122,7 @@ class RunBar:
     def __init__(self, bar: Any, row: Any, write: Callable[[str], None] | None = None) -> None:
         self.listener: Emit = None
         self._bar, self._row, self._write = bar, row, write
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._work: _Work | None = None
         self._tasks = ""
         self._done = self._resumed = 0

@@ -3,7 +3,6 @@
 import json
 import math
 import os
-import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -28,6 +27,7 @@ from cqs.events import (
     TileAdvanced,
     TileDone,
 )
+from cqs.locks import new_lock
 
 __all__ = ["Counters", "Recorder", "TraceFile", "hidden_share", "write_chrome_trace"]
 
@@ -125,7 +125,7 @@ class Recorder:
     """
 
     def __init__(self, most: int = 10_000) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._latest: deque[Event] = deque(maxlen=whole_number("most", most, 0, "with 0 events are only counted"))
         self._totals = dict.fromkeys((field.name for field in fields(Counters)), 0)
         self._n_events = 0
@@ -190,7 +190,7 @@ class TraceFile:
     def __init__(self, path: str | os.PathLike[str], zero: float | None = None) -> None:
         self.path = os.fspath(path)
         self._zero = perf_counter() if zero is None else zero
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._lanes: dict[str, int] = {}
         self._failure: OSError | None = None
         try:

@@ -25,6 +25,7 @@ LAYERS = (
         "graphs",
         "tensor_copy",
         "storage",
+        "locks",
     ),
     ("functions",),
     ("quorum",),

@@ -110,6 +110,14 @@ def test_work_that_no_thread_can_take_is_not_kept() -> None:
     assert held() is None
 
 
+def test_threads_that_a_callers_function_starts_are_no_daemons() -> None:
+    pool, started = Pool(), list[threading.Thread]()
+    pool.size = 1
+    pool.submit(lambda: started.append(threading.Thread()))
+    pool.shutdown()
+    assert not started[0].daemon
+
+
 def test_no_handler_of_signals_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("signal.signal", Mock(side_effect=AssertionError))  # that would remove handlers written in C
     share(3)

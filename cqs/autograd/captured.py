@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import prod
-from threading import Lock
 from typing import Any
 from weakref import ref
 
@@ -20,6 +19,7 @@ from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import refusing_sharded
+from cqs.locks import new_lock
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
@@ -211,7 +211,7 @@ def prepared(
     if uses.trained and not isinstance(engine, LocalEngine):
         rule = "be a `LocalEngine` if `score_mod` uses tensors that require gradients"
         raise OptionError.of("engine", rule, repr(engine), "leave it out, or `detach` them")
-    turn = Lock() if uses.stores else nullcontext()
+    turn = new_lock() if uses.stores else nullcontext()
     function = CapturingMod(score_mod, uses.trained, turn) if uses.trained else score_mod
     checked = checked_score_mod(function, q, problem, of_tensors=True)
     if not (has_trained_inputs or uses.trained):  # but the pairs that were tried may not have shown all that it uses

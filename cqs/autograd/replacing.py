@@ -4,20 +4,20 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import ExitStack
 from importlib import import_module
-from threading import Lock
 from typing import Any, Literal, Never, Self
 
 from cqs.autograd.call import check_backend
 from cqs.autograd.sdpa import scaled_dot_product_attention
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
+from cqs.locks import new_lock
 from cqs.schedule import Scheduler
 
 __all__ = ["replace_sdpa"]
 
 _replacements: list[Callable[..., Any]] = []  # those that are not closed yet; the last one is in place
 _originals = ExitStack()  # restores PyTorch when none is left
-_lock = Lock()
+_lock = new_lock()
 
 
 def replace_sdpa(

@@ -13,9 +13,11 @@ from typing import Any
 
 from threadpoolctl import OpenBLASController, ThreadpoolController
 
+from cqs.locks import new_lock
+
 __all__ = ["BlasLibrary", "blas_libraries", "is_inside", "leave_all", "limited_in_this_thread", "single_threaded_blas"]
 
-_lock = threading.Lock()
+_lock = new_lock()
 _users: set["_Entries"] = set()
 _limited: list[tuple[Any, int]] = []  # libraries whose limit was changed, and what it was
 
@@ -100,7 +102,7 @@ def _leave(entries: _Entries) -> None:
 def _after_fork() -> None:
     """Reset all state in a forked child. Other threads do not exist there, and this thread counts as outside."""
     global _lock
-    _lock = threading.Lock()
+    _lock = new_lock()
     if _users or _limited:
         _users.clear()
         leave_all()

@@ -41,7 +41,7 @@ def restoring_settings(function: Function) -> Function:
 def delayed_interrupts() -> Iterator[None]:
     """Let Ctrl-C take effect after the block, and a second one at once.
 
-    In the middle of starting a thread, for example, it can leave that thread locked.
+    In the middle of saving a result, for example, it could leave the file locked.
     """
     received: list[tuple[int, Any]] = []
     handler: Any = signal.getsignal(signal.SIGINT)

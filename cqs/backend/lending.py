@@ -4,9 +4,10 @@ Tasks are equally heavy, but cores are not equally fast: some are built to save 
 programs. Without help, the fast teams would wait for the slowest at the end.
 """
 
-import threading
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
+
+from cqs.locks import new_lock
 
 __all__ = ["Lender"]
 
@@ -27,7 +28,7 @@ class Lender:
     def __init__(self, start: Callable[[Work], object], most_borrowed: int) -> None:
         self.most_borrowed = most_borrowed
         self._start = start
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._n_idle = 0
         self._requests: dict[Hashable, Work] = {}
 

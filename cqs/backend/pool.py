@@ -1,4 +1,4 @@
-"""A pool of threads that always wakes the first one that is idle, in a way that no signal can break.
+"""A pool of threads that always wakes the first one that is idle.
 
 Those of a `ThreadPoolExecutor` take turns. But glibc keeps freed memory for the thread that allocated it, so calls on 4
 of 64 threads would end up holding buffers for all 64. And its `submit` takes locks that are written in Python, which
@@ -6,14 +6,14 @@ stay held if a signal handler raises an exception, as that of Ctrl-C or of a tim
 """
 
 import _thread
-import atexit
 import os
 import threading
-import weakref
 from collections import deque
 from collections.abc import Callable
-from queue import SimpleQueue
+from contextlib import suppress
 from typing import NamedTuple
+
+from cqs.locks import new_lock
 
 __all__ = ["Pool"]
 
@@ -24,26 +24,11 @@ Work = Callable[[], object]
 
 class _Sleeper(NamedTuple):
     thread: threading.Thread
-    bell: SimpleQueue[bool]  # True wakes the thread, and False ends it
+    bell: threading.Lock  # which the thread waits for
 
-
-class _Board:
-    """What a pool shares with its threads. They do not refer to the pool, so that they end if it is dropped."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-        self.are_busy = [False]  # with an entry for the next new thread
-        self.waiting: deque[Work] = deque()
-
-    def serve(self, n: int, bell: SimpleQueue[bool]) -> None:
-        while bell.get():
-            while (work := self._next(n)) is not None:
-                work()
-
-    def _next(self, n: int) -> Work | None:
-        with self.lock:
-            self.are_busy[n] = bool(self.waiting)
-            return self.waiting.popleft() if self.waiting else None
+    def wake(self) -> None:
+        with suppress(RuntimeError):  # it has been woken already
+            self.bell.release()
 
 
 class Pool:
@@ -51,11 +36,11 @@ class Pool:
 
     def __init__(self) -> None:
         self.size = 0
-        self._board = _Board()
+        self._lock = new_lock()
         self._sleepers: list[_Sleeper] = []
-        self._is_shut_down = False
-        _pools.add(self)
-        weakref.finalize(self, _dismiss, self._sleepers)
+        self._are_busy = [False]  # with an entry for the next new thread
+        self._waiting: deque[Work] = deque()
+        self._is_dismissed = False
 
     def submit(self, work: Work) -> None:
         """Run some work, which must not raise, as soon as a thread is idle.
@@ -65,73 +50,99 @@ class Pool:
         RuntimeError
             After `shutdown`, or if no thread can be started. In that case, another one may still run the work.
         """
-        board = self._board
-        with board.lock:
-            if self._is_shut_down:
+        with self._lock:
+            if self._is_dismissed:
                 raise RuntimeError("the threads have ended")
-            board.waiting.append(work)
-            if (n := board.are_busy.index(False)) >= self.size:
+            self._waiting.append(work)
+            if (n := self._are_busy.index(False)) >= self.size:
                 return
             if n == len(self._sleepers):
                 self._add_thread(n)
-            self._sleepers[n].bell.put(True)
-            board.are_busy[n] = True
+            self._sleepers[n].wake()
+            self._are_busy[n] = True
+
+    def dismiss(self) -> None:
+        """Let the threads end when all work is done. This never waits, so nobody may `submit` meanwhile."""
+        self._is_dismissed = True
+        for sleeper in self._sleepers:
+            sleeper.wake()
+        _pools.discard(self)
 
     def shutdown(self) -> None:
         """Wait for all work, and end the threads."""
-        with self._board.lock:
-            self._is_shut_down = True
-        _dismiss(self._sleepers)
+        with self._lock:
+            self.dismiss()
         for sleeper in self._sleepers:
-            sleeper.thread.join()
+            if sleeper.thread.is_alive():  # else its start was interrupted
+                sleeper.thread.join()
 
     def _add_thread(self, n: int) -> None:
-        """Start a thread. It is a daemon, or else Python would wait for it before `_shut_all_down` can end it."""
-        bell = SimpleQueue[bool]()
-        thread = threading.Thread(target=self._board.serve, args=(n, bell), name=f"{_NAME}_{n}", daemon=True)
-        try:
-            _start(thread)
-            self._board.are_busy.append(False)
-            self._sleepers.append(_Sleeper(thread, bell))
-        except BaseException:
-            if n == len(self._sleepers):  # it may run all the same
-                bell.put(False)
+        """Start a thread. It is noted first, so that it can be dismissed if this is interrupted."""
+        _pools.add(self)
+        bell = _held_lock()
+        thread = threading.Thread(target=self._serve, args=(n, bell), name=f"{_NAME}_{n}")
+        self._are_busy.append(False)
+        self._sleepers.append(_Sleeper(thread, bell))
+        if _is_exiting or not _started(thread):
+            del self._sleepers[n], self._are_busy[-1]
             if not self._sleepers:  # nobody would take the work, or free what it refers to
-                self._board.waiting.clear()
-            raise
+                self._waiting.clear()
+            raise RuntimeError("no thread can be started")
+
+    def _serve(self, n: int, bell: threading.Lock) -> None:
+        is_last = False
+        while not is_last:
+            bell.acquire()
+            is_last = self._is_dismissed
+            while (work := self._next(n)) is not None:
+                work()
+
+    def _next(self, n: int) -> Work | None:
+        with self._lock:
+            self._are_busy[n] = bool(self._waiting)
+            return self._waiting.popleft() if self._waiting else None
 
 
-def _start(thread: threading.Thread) -> None:
-    """Start a thread from a bare one, in which no signal handler runs: `Thread.start` does not survive an exception."""
-    outcome = SimpleQueue[BaseException | None]()
+def _held_lock() -> threading.Lock:
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
+
+
+def _started(thread: threading.Thread) -> bool:
+    """Try to start a thread from a bare one, in which no signal handler runs: that could break `Thread.start`."""
+    tried = _held_lock()
 
     def start() -> None:
         try:
-            thread.start()
-        except BaseException as error:
-            outcome.put(error)
-        else:
-            outcome.put(None)
+            with suppress(RuntimeError, MemoryError):
+                thread.start()
+        finally:
+            tried.release()
 
-    _thread.start_new_thread(start, ())
-    if (error := outcome.get()) is not None:
-        raise RuntimeError(f"no thread can be started: {error!r}")
-
-
-def _dismiss(sleepers: list[_Sleeper]) -> None:
-    for sleeper in sleepers:
-        sleeper.bell.put(False)
+    with suppress(RuntimeError):
+        _thread.start_new_thread(start, ())
+        tried.acquire()
+    return thread.ident is not None
 
 
-_pools: weakref.WeakSet[Pool] = weakref.WeakSet()
+_pools: set[Pool] = set()  # that have threads
+_is_exiting = False
 
 
-@atexit.register
 def _shut_all_down() -> None:
-    """Wait for threads that still compute. BLAS frees its buffers when the process ends."""
-    for pool in list(_pools):
+    global _is_exiting
+    _is_exiting = True
+    for pool in _pools.copy():
         pool.shutdown()
 
+
+# As in `concurrent.futures`: `atexit` would run after Python has waited for the threads. They are no daemons, or else
+# those that a caller's function starts would be, too.
+try:
+    threading._register_atexit(_shut_all_down)  # type: ignore[attr-defined]
+except RuntimeError:
+    _is_exiting = True
 
 if hasattr(os, "register_at_fork"):  # a forked child has none of their threads
     os.register_at_fork(after_in_child=_pools.clear)

@@ -2,6 +2,7 @@
 
 import os
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
@@ -14,6 +15,7 @@ from cqs.backend.lending import Lender
 from cqs.backend.modes import Modes
 from cqs.backend.pool import Pool
 from cqs.backend.workspace import Workspace
+from cqs.locks import new_lock
 from cqs.machine import WAIT, available_cpus, has_threads
 
 __all__ = [
@@ -93,8 +95,9 @@ class Threads:
     """A pool of threads, and workspaces that are reused."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._helpers = Pool()
+        self._if_dropped = weakref.finalize(self, self._helpers.dismiss)  # as Ctrl-C may do
         self._n_asked: dict[object, int] = {}  # threads of the pool, by each call of `share` that has not returned
         self._spare: list[Workspace] = []
         self.users: set[object] = set()  # of `compute_threads`
@@ -153,6 +156,7 @@ class Threads:
     def shutdown(self) -> None:
         """End all threads."""
         self._helpers.shutdown()
+        self._if_dropped.detach()
 
     def rest(self) -> None:
         """Free the buffers. Threads stay idle, and the next call uses only as many of them as it asks for."""
@@ -248,7 +252,7 @@ class _Queue(Iterator[Item], Generic[Item]):
 
     def __init__(self, items: Sequence[Item]) -> None:
         self._items = iter(items)
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self.watch: Callable[[float], None] | None = getattr(_state, "watch", None)
         self._stop: threading.Event | None = getattr(_state, "stop", None)
         self.outer: _Queue[Any] | None = getattr(_state, "queue", None)  # this queue is part of one of its items
@@ -276,7 +280,7 @@ class _Queue(Iterator[Item], Generic[Item]):
 
 
 _MOST_RESTING = 2  # idle `Threads` to keep; a call needs two, one for tasks and one for kernels
-_lock = threading.Lock()
+_lock = new_lock()
 _active: Threads | None = None
 _resting: list[Threads] = []
 
@@ -350,7 +354,7 @@ def _give_back(threads: Threads) -> None:
 
 def _forget() -> None:
     global _lock, _active
-    _lock, _active = threading.Lock(), None
+    _lock, _active = new_lock(), None
     _resting.clear()
 
 

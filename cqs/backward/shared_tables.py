@@ -3,10 +3,11 @@
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
-from threading import Lock
+from threading import RLock
 
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.tables import Tables
+from cqs.locks import new_lock
 
 __all__ = ["SharedTables"]
 
@@ -23,8 +24,8 @@ class SharedTables:
     """
 
     def __init__(self, tables: BlockTables, most_bytes: int) -> None:
-        self._tables, self._free_bytes, self._counting = tables, most_bytes, Lock()
-        self._making: dict[_Key, Lock] = {}
+        self._tables, self._free_bytes, self._counting = tables, most_bytes, new_lock()
+        self._making: dict[_Key, RLock] = {}
         self._kept: dict[_Key, list[Tables]] = {}
         self._last: dict[_Key, Tables] = {}  # replaced and never changed, so it needs no lock
 
@@ -33,7 +34,7 @@ class SharedTables:
         key, rest = (blocks[0], blocks[-1]), self._made(blocks)
         with suppress(KeyError):
             return iter([self._last[key]])
-        with self._making.setdefault(key, Lock()):
+        with self._making.setdefault(key, new_lock()):
             made: list[Tables] = []
             while key not in self._kept:
                 if self._free_bytes <= 0:

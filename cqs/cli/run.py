@@ -1,7 +1,6 @@
 """`cqs run`: compute attention from files to a file."""
 
 import os
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
@@ -26,6 +25,7 @@ from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
 from cqs.events import Event, TaskDone
 from cqs.jobs.directory import MANIFEST
+from cqs.locks import new_lock
 from cqs.oracle.hints import hints_of_alignment, hints_of_axes
 from cqs.progress import run_bar
 from cqs.schedule import Plan
@@ -205,7 +205,7 @@ def _is_trace(path: str) -> bool:
 @contextmanager
 def _trace_file(target: Path) -> Iterator[Callable[[Event], None]]:
     """Yield a listener that writes a trace. An earlier trace is kept until the first event: the run may be refused."""
-    zero, opening, opened = perf_counter(), threading.Lock(), list[TraceFile]()
+    zero, opening, opened = perf_counter(), new_lock(), list[TraceFile]()
     with ExitStack() as stack:
 
         def trace() -> TraceFile:

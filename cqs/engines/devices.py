@@ -20,6 +20,7 @@ from cqs.engines.uploads import DeviceSource, Uploads
 from cqs.errors import OptionError
 from cqs.events import DeviceBusy, Event
 from cqs.feeds import Direct, Feed, ReadAhead
+from cqs.locks import new_lock
 from cqs.machine import has_threads
 from cqs.partial import Partial
 from cqs.schedule import Plan, Task
@@ -209,7 +210,7 @@ class _Drawn:
         self.is_closed = False
         self._n_devices = n_devices
         self._n_drawn = 0
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def next(self) -> int | None:
         """Draw the next task and return its index, or None if there are no more."""
@@ -246,7 +247,7 @@ class _Share:
         self._indices: list[int | None] = []
         self._n_begun = 0
         self._is_closed = False
-        self._lock = threading.RLock()  # held by `with`, see `cqs.engines.turns.Turns`
+        self._lock = new_lock()  # held by `with`, see `cqs.engines.turns.Turns`
         self._changed = threading.Condition(self._lock)
 
     def tasks(self) -> Iterator[Task]:

@@ -5,6 +5,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 
 from cqs.backend.threads import raise_if_stopped
+from cqs.locks import new_lock
 from cqs.machine import WAIT
 from cqs.worker import TaskResult
 
@@ -36,7 +37,7 @@ class Turns:
         self._waiting: dict[int, TaskResult] = {}
         self._next = 0
         self._is_closed = False
-        self._lock = threading.RLock()  # held by `with`, as Ctrl-C can prevent the release of a `Condition`
+        self._lock = new_lock()  # held by `with`, as Ctrl-C can prevent the release of a `Condition`
         self._changed = threading.Condition(self._lock)
 
     def add(self, result: TaskResult) -> None:

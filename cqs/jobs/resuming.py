@@ -1,6 +1,5 @@
 """An engine that computes and saves only missing results, and loads the others."""
 
-import threading
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from time import perf_counter
@@ -13,6 +12,7 @@ from cqs.feeds import Feed
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.job import Job
 from cqs.jobs.manifest import Manifest
+from cqs.locks import new_lock
 from cqs.schedule import Plan, Task
 from cqs.units import plural
 from cqs.worker import TaskResult, Worker
@@ -48,7 +48,7 @@ class ResumingEngine:
             for i in saved.before(end):
                 accept(place.loaded(plan.task(i), plan.setting.changes_scores, worker.emit))
 
-        taking = threading.RLock()  # engines may pass on results from several threads at the same time
+        taking = new_lock()  # engines may pass on results from several threads at the same time
 
         def take(result: TaskResult) -> None:
             with taking:

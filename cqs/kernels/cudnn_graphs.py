@@ -5,7 +5,6 @@ All calls to cuDNN are in this module. Names and rules are those of `nvidia-cudn
 """
 
 import importlib
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple
 from cqs.backend.cuda_libraries import import_cupy, load_libraries, missing_library
 from cqs.errors import BackendError
 from cqs.kernels.by_coverage import Shape
+from cqs.locks import new_lock
 from cqs.problem import dtype_name
 from cqs.types import Array
 
@@ -244,7 +244,7 @@ class _Runner:
 
 
 _idle: dict[int, list[_Runner]] = {}  # by device; there are never more runners than threads that ran at once
-_lock = threading.Lock()
+_lock = new_lock()
 
 
 @contextmanager

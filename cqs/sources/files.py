@@ -8,7 +8,6 @@ import errno
 import os
 import stat
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from cqs.errors import OptionError, OutputError, SourceError
+from cqs.locks import new_lock
 from cqs.sources.permissions import copy_permissions
 
 __all__ = [
@@ -45,7 +45,7 @@ Result = TypeVar("Result")
 
 _IS_WINDOWS = os.name == "nt"
 _PLAINLY = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
-_MOVING = threading.Lock()  # protects the position of files where there is no `preadv` or `pwrite`
+_MOVING = new_lock()  # protects the position of files where there is no `preadv` or `pwrite`
 _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as virus scanners, to close them
 _HELD: dict[int, os.stat_result] = {}  # descriptors of unfinished outputs that this process writes, except on Windows
 _LOCKS: dict[Path, int] = {}  # on Windows, the descriptor of the lock for each output that this process writes

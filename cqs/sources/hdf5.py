@@ -1,11 +1,11 @@
 """The files behind datasets of h5py: where they are, whether they have changed, and opening them in other processes."""
 
 import sys
-import threading
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 from cqs.errors import OptionError
+from cqs.locks import new_lock
 from cqs.sources.files import Stamp
 
 __all__ = [
@@ -23,7 +23,7 @@ __all__ = [
 PLAIN_DRIVERS = ("sec2", "windows")  # h5py's defaults, for a single file on a disk
 _MOST_OPEN = 8
 _still_open: dict[tuple[str, str, Stamp], Any] = {}  # datasets that were sent to this process, by file, name and stamp
-_opening = threading.Lock()
+_opening = new_lock()
 
 
 def file_of(array: Any) -> tuple[str, str] | None:

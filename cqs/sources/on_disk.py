@@ -2,15 +2,16 @@
 
 import os
 from contextlib import AbstractContextManager, nullcontext, suppress
-from threading import RLock
 from typing import Any
 
 import numpy as np
 
+from cqs.locks import new_lock
+
 __all__ = ["OnDisk", "absolute", "chunk_shape", "native", "remedy_for_damage"]
 
 _NOT_THREAD_SAFE = ("netCDF4.", "tables.")  # not even for different files: they crash, or return wrong numbers
-_one_at_a_time = RLock()
+_one_at_a_time = new_lock()
 _POINTER = b"version https://git-lfs"  # how the stand-in for a large file begins in a clone
 
 

@@ -33,6 +33,7 @@ from cqs.kernels.numba.scores import is_compiled
 from cqs.kernels.numba.tables import KINDS, places, places_of_keys, places_of_runs
 from cqs.kernels.numpy_threads import Unit
 from cqs.kernels.region import Region
+from cqs.locks import new_lock
 from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import careful_bytes
@@ -218,9 +219,9 @@ class _Call:
         return {}
 
     @lazy_property
-    def _one_at_a_time(self) -> threading.Lock:
+    def _one_at_a_time(self) -> threading.RLock:
         """Lock for small blocks of the NumPy kernel. Two threads would take twice as long, waiting for the GIL."""
-        return threading.Lock()
+        return new_lock()
 
     @lazy_property
     def _are_zero(self) -> Callable[[Index], bool]:

@@ -1,6 +1,5 @@
 """Rounds of work that the threads of the compiled kernel share: items to compute, and the keys that they see."""
 
-import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Self
@@ -9,6 +8,7 @@ import numpy as np
 
 from cqs.backend.threads import raise_if_stopped
 from cqs.kernels.numba.tables import Tables
+from cqs.locks import new_lock
 from cqs.schedule.block_sizes import MOST_ITEMS
 from cqs.types import Integers
 
@@ -76,8 +76,9 @@ class Rounds:
 
     def __init__(self, rounds: Iterator[Round | Alone]) -> None:
         self._rounds = rounds
-        self._lock = threading.Lock()
-        self._making = threading.Lock()  # of `_rounds` and `_ahead`; its holder does not wait for the other lock
+        self._lock = new_lock()
+        self._making = new_lock()  # of `_rounds` and `_ahead`; its holder does not wait for the other lock
+        self._is_making = False
         self._ahead: Round | Alone | None = None
         self._current: Round | None = None
         self._n_before = self._n_told = 0.0
@@ -103,7 +104,7 @@ class Rounds:
             begun = self._current
             if begun is None or begun is last:
                 return self._begin_next()
-        if not self._making.locked():
+        if not self._is_making:
             with self._making:
                 self._ahead = self._next()
         return begun
@@ -120,7 +121,10 @@ class Rounds:
         return next_round
 
     def _next(self) -> Round | Alone | None:
-        return None if self.is_closed else self._ahead or next(self._rounds, None)
+        self._is_making = True  # after an error, the rounds are closed
+        next_round = None if self.is_closed else self._ahead or next(self._rounds, None)
+        self._is_making = False
+        return next_round
 
     def close(self) -> None:
         """Make all threads stop after the item that each is computing, or after its current table."""

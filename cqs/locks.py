@@ -1,0 +1,30 @@
+"""Locks for `with` blocks, which Ctrl-C cannot leave held.
+
+Python 3.14 may run a signal handler after a lock's `__enter__` has returned, and before the block has begun. If it
+raises, the lock is never released. That does not happen after a function that is written in Python.
+"""
+
+import _thread
+import threading
+from contextlib import suppress
+from typing import cast
+
+__all__ = ["new_lock"]
+
+
+def new_lock() -> threading.RLock:
+    """Return a reentrant lock. If gevent or eventlet have replaced Python's, it is one of theirs."""
+    lock = threading.RLock()
+    return cast(threading.RLock, _Lock()) if isinstance(lock, _thread.RLock) else lock
+
+
+class _Lock(_thread.RLock):  # type: ignore[misc]
+    """`__exit__` stays that of C, since a handler may also run when a function of Python begins."""
+
+    def __enter__(self) -> None:  # type: ignore[override]
+        try:
+            self.acquire()
+        except BaseException:
+            with suppress(RuntimeError):  # if it was still waiting
+                self.release()
+            raise

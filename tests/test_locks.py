@@ -1,0 +1,69 @@
+"""Locks are not left held by the exception of a signal handler, and threads work beside gevent."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from systems import needs_unix
+
+from cqs.locks import new_lock
+
+SIGNALS = """
+import random, signal
+from cqs.locks import new_lock
+
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+lock = new_lock()
+for _ in range(500):
+    try:
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(2e-5, 2e-4))
+        while True:
+            with lock:
+                pass
+    except KeyboardInterrupt:
+        assert "unlocked" in repr(lock)
+"""
+
+GREEN = """
+import numpy as np
+from gevent import monkey
+{first}
+from cqs import attention
+from cqs.engines import LocalEngine
+{second}
+x = np.ones((4, 700, 64), np.float32)
+for workers in (1, 7):
+    assert np.allclose(attention(x, x, x, workers=workers, kernel="numpy", engine=LocalEngine(2)), 1)
+"""
+
+
+@needs_unix
+def test_no_signal_leaves_a_lock_held() -> None:
+    subprocess.run([sys.executable, "-c", SIGNALS], timeout=100, check=True)
+
+
+def test_an_interrupt_right_after_acquiring_leaves_no_lock_held() -> None:
+    lock = new_lock()
+
+    def profile(_: Any, event: str, function: Any) -> None:
+        if event == "c_return" and function.__name__ == "acquire":  # where Python 3.14 runs handlers
+            raise TimeoutError
+
+    sys.setprofile(profile)
+    try:
+        with pytest.raises(TimeoutError), lock:
+            pass
+    finally:
+        sys.setprofile(None)
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(lock.acquire, blocking=False).result()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("monkey.patch_all()", ""), ("monkey.patch_all(queue=False)", ""), ("", "monkey.patch_all()")]
+)
+def test_gevent_may_replace_threads_before_or_after_the_import(first: str, second: str) -> None:
+    pytest.importorskip("gevent")
+    subprocess.run([sys.executable, "-c", GREEN.format(first=first, second=second)], timeout=100, check=True)
