@@ -1,5 +1,6 @@
 """Threads sleep between calls without keeping buffers, are reused by later calls, and end after a failure."""
 
+import gc
 import subprocess
 import sys
 import threading
@@ -132,6 +133,7 @@ def times_out(n_chances: int) -> bool:
             raise TimeoutError
 
     pool.size = 2
+    gc.disable()  # or else the exception might be raised in its callbacks
     try:
         sys.setprofile(profile)
         for _ in range(3):
@@ -141,6 +143,7 @@ def times_out(n_chances: int) -> bool:
         return True
     finally:
         sys.setprofile(None)
+        gc.enable()
         pool.shutdown()
     return False
 
