@@ -91,8 +91,8 @@ def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, np
     try:
         names, arrays = read_npz(path, wanted)
     except (*_UNREADABLE, OSError) as error:
-        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):  # of bzip2, and of a wrong offset
-            raise
+        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
+            raise  # of the disk; the others come from damaged bzip2, and from a wrong offset
         raise _unreadable(path, "a complete .npz archive of numbers", error) from None
     return names, {name: _as_saved(x) for name, x in arrays.items()}
 
