@@ -19,9 +19,9 @@ from cqs.backend.arrays import dtype_of, viewed_by
 from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
+from cqs.sources.damage import remedy_for_damage
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
 from cqs.sources.npy import read_header
-from cqs.sources.on_disk import remedy_for_damage
 from cqs.sources.overlap import is_in
 from cqs.units import format_bytes, shortened
 

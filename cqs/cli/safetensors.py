@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import dtype_of
 from cqs.errors import DTypeError, OptionError
-from cqs.sources.on_disk import remedy_for_damage
+from cqs.sources.damage import remedy_for_damage
 
 __all__ = ["is_safetensors", "read_safetensors"]
 

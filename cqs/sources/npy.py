@@ -22,8 +22,9 @@ import numpy.typing as npt
 from cqs.backend.arrays import dtype_of
 from cqs.caching import lazy_property
 from cqs.errors import SourceError
+from cqs.sources.damage import remedy_for_damage
 from cqs.sources.files import Stamp, changed_error, read_at, settle
-from cqs.sources.on_disk import absolute, native, remedy_for_damage
+from cqs.sources.on_disk import absolute, native
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
 from cqs.units import format_bytes

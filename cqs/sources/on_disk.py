@@ -1,18 +1,17 @@
 """Common base of inputs and outputs that wrap an array on disk of another library."""
 
 import os
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 
 from cqs.locks import new_lock
 
-__all__ = ["OnDisk", "absolute", "chunk_shape", "native", "remedy_for_damage"]
+__all__ = ["OnDisk", "absolute", "chunk_shape", "native"]
 
 _NOT_THREAD_SAFE = ("netCDF4.", "tables.")  # not even for different files: they crash, or return wrong numbers
 _one_at_a_time = new_lock()
-_POINTER = b"version https://git-lfs"  # how the stand-in for a large file begins in a clone
 
 
 def absolute(path: str) -> str:
@@ -25,15 +24,6 @@ def native(dtype: Any) -> np.dtype[Any]:
     """Return a dtype in the machine's byte order, to which numbers on disk are converted as they are read."""
     stored: np.dtype[Any] = np.dtype(dtype)
     return stored.newbyteorder("=") if stored.kind in "fiuc" else stored  # others are refused by name
-
-
-def remedy_for_damage(path: str, usual: str = "write it again") -> str:
-    """Return what to do about a file that is not in its format: the usual, unless it has never been downloaded."""
-    if os.path.isfile(path):  # to open a pipe might never return
-        with suppress(OSError), open(path, "rb") as file:
-            if file.read(len(_POINTER)) == _POINTER:
-                return "it is only a pointer of Git LFS: run `git lfs pull`"
-    return usual
 
 
 def chunk_shape(array: Any) -> tuple[int, ...] | None:
