@@ -1,6 +1,7 @@
 """The directory of a job: a manifest, and one file per result. Any number of runs may write to it at the same time."""
 
 import errno
+import math
 import os
 import re
 import shutil
@@ -61,7 +62,7 @@ class JobDirectory:
         path, text = self.path, os.fspath(self.path)
         if path.exists():
             # in this order, since another run may write the manifest in between
-            if not path.is_dir() or not (all(map(_is_ours, path.iterdir())) or self._manifest.exists()):
+            if not path.is_dir() or not (all(map(_is_harmless, path.iterdir())) or self._manifest.exists()):
                 raise OptionError.of("job", "be new, or the directory of a job", text, "choose another name")
         elif not path.parent.is_dir():
             raise OptionError.of("job", "be in a directory that exists", text, f"make {path.parent} first")
@@ -122,9 +123,8 @@ class JobDirectory:
     def done(self, manifest: Manifest) -> bytearray:
         """Return a flag for each task: 1 if its result is saved, otherwise 0. O(number of results)."""
         flags = bytearray(manifest.n_tasks)
-        for i in self._numbers():
-            if i < manifest.n_tasks:
-                flags[i] = self.has(manifest, i)
+        for i in self._numbers(manifest.n_tasks):
+            flags[i] = self.has(manifest, i)
         return flags
 
     def has(self, manifest: Manifest, i: int) -> bool:
@@ -166,7 +166,7 @@ class JobDirectory:
         """
         self._check_owner(manifest)
         damaged = []
-        for i in [i for i in self._numbers() if i < manifest.n_tasks]:
+        for i in list(self._numbers(manifest.n_tasks)):
             with suppress(OSError):
                 if not is_whole(self._of(i), _owner(manifest, i), is_read=True):
                     self._of(i).unlink(missing_ok=True)
@@ -206,13 +206,12 @@ class JobDirectory:
                 return
             unfinished.replace(self._manifest)
 
-    def _numbers(self) -> Iterator[int]:
+    def _numbers(self, n_tasks: float = math.inf) -> Iterator[int]:
         """Yield the indices of tasks that have a result file. No list is built, because there may be very many."""
         if self._results.is_dir():
             with os.scandir(self._results) as entries:
-                yield from (
-                    int(entry.name[:-4]) for entry in entries if _NAME.fullmatch(entry.name) and entry.is_file()
-                )
+                numbers = (int(x.name[:-4]) for x in entries if _NAME.fullmatch(x.name) and x.is_file())
+                yield from (i for i in numbers if i < n_tasks)
 
     def _of(self, i: int) -> Path:
         return self._results / f"{i:06}.npz"
@@ -231,7 +230,7 @@ def _owner(manifest: Manifest, i: int) -> str:
     return f"task {i} of cqs job {manifest.key}"
 
 
-def _is_ours(path: Path) -> bool:
+def _is_harmless(path: Path) -> bool:
     """Whether a file or directory was left by a run that was killed before it could begin the job, or is clutter."""
     is_empty_results = path.name == _RESULTS and path.is_dir() and not any(path.iterdir())
     return is_empty_results or path.name.startswith(f".{MANIFEST}.") or path.name in _CLUTTER
