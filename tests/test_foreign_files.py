@@ -11,8 +11,10 @@ from command_line import Run, assert_refused
 from job_cases import Arrays
 
 import cqs
-from cqs.errors import SourceError
+from cqs.cli.files import refuse_missing
+from cqs.errors import OptionError, SourceError
 from cqs.jobs import JobDirectory
+from cqs.sources.marks import NAME, refuse_unfinished
 from cqs.sources.npy import read_header
 
 pytestmark = pytest.mark.usefixtures("qkv")
@@ -74,7 +76,21 @@ def test_numbers_of_three_equal_documents_are_not_taken_for_lengths(cli: Run) ->
 
 
 def test_a_point_between_thousands_is_not_taken_for_a_decimal_one(cli: Run) -> None:
-    assert_refused(cli("run inputs.npz --window 1.000 -o out.npy"), "may mean thousands")
+    assert_refused(cli("run inputs.npz --window 1.000 -o out.npy"), "may mean thousands; write 1 or 1000")
+
+
+def test_a_name_from_a_script_with_crlf_shows_its_return() -> None:
+    with pytest.raises(OptionError, match=r"got 'v.npy\\r'"):
+        refuse_missing(["v.npy\r"])
+
+
+def test_a_bias_in_the_other_byte_order_is_refused_for_that(cli: Run) -> None:
+    np.save("bias.npy", np.zeros((300, 300), np.dtype("f4").newbyteorder()))
+    assert_refused(cli("run inputs.npz --bias bias.npy -o out.npy"), "native byte order")
+
+
+def test_an_attribute_that_is_too_deep_for_json_is_no_mark() -> None:
+    refuse_unfinished(Mock(attrs={NAME: "[" * 100_000}), "q")
 
 
 def test_a_job_leaves_other_files_among_its_results_alone(qkv: Arrays, job: Path) -> None:

@@ -117,6 +117,12 @@ def test_an_interrupt_at_any_moment_leaves_nothing_changed(name: str, functions:
         assert next(n for n in count() if not attempt(n, kind).result()) > 2
 
 
+def test_an_interrupted_check_of_gradients_leaves_nothing_changed() -> None:
+    check = partial(cqs.verify.verify_gradients, (X, X, X), X, X, X, X, X, X[..., 0])
+    with ThreadPoolExecutor(1) as pool:  # only its first moments: it has hundreds
+        assert all(pool.submit(is_interrupted, check, PLACES[1], n, KeyboardInterrupt).result() for n in range(12))
+
+
 _IMPORTS = """
 import sys, threading
 import numpy as np

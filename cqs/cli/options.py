@@ -101,7 +101,8 @@ def whole(text: str) -> int:
     if not 0 <= number <= _MOST or number != number // 1:
         raise argparse.ArgumentTypeError(f"must be a whole number such as 4096 or 1e6, got {text!r}")
     if re.fullmatch(r"[1-9]\d{0,2}\.000", text):
-        raise argparse.ArgumentTypeError(f"must be a whole number, got {text!r}, which may mean thousands")
+        remedy = f"write {text[:-4]} or {text.replace('.', '')}"
+        raise argparse.ArgumentTypeError(f"must have no point, got {text!r}, which may mean thousands; {remedy}")
     return int(number)
 
 
