@@ -97,7 +97,7 @@ class Threads:
     def __init__(self) -> None:
         self._lock = new_lock()
         self._helpers = Pool()
-        self._if_dropped = weakref.finalize(self, self._helpers.dismiss)  # as Ctrl-C may do
+        self._if_dropped = weakref.finalize(self, self._helpers.dismiss)  # Ctrl-C may skip `shutdown`
         self._n_asked: dict[object, int] = {}  # threads of the pool, by each call of `share` that has not returned
         self._spare: list[Workspace] = []
         self.users: set[object] = set()  # of `compute_threads`

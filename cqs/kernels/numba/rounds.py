@@ -78,7 +78,7 @@ class Rounds:
         self._rounds = rounds
         self._lock = new_lock()
         self._making = new_lock()  # of `_rounds` and `_ahead`; its holder does not wait for the other lock
-        self._is_making = False
+        self._is_making = False  # only a hint, so that a thread computes instead of waiting for `_making`
         self._ahead: Round | Alone | None = None
         self._current: Round | None = None
         self._n_before = self._n_told = 0.0
@@ -121,7 +121,7 @@ class Rounds:
         return next_round
 
     def _next(self) -> Round | Alone | None:
-        self._is_making = True  # after an error, the rounds are closed
+        self._is_making = True
         next_round = None if self.is_closed else self._ahead or next(self._rounds, None)
         self._is_making = False
         return next_round
