@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numba import int64, njit, void
 
-from cqs.kernels.compiled import reading, scores, tiles
+from cqs.kernels.compiled import micro_panels, reading, scores, tiles
 from cqs.kernels.compiled.functions import LIFT, log1p
 from cqs.kernels.compiled.products import multiply, multiply_ahead
 from cqs.kernels.compiled.vectors import LANES, VECTOR_BYTES, load, store
@@ -237,10 +237,27 @@ def test_queries_are_put_side_by_side(n_rows: int, lane: int, n_lanes: int, widt
     q = np.random.default_rng(width).standard_normal((100, n_rows + 2, width), dtype=np.float32)
     rows, panel = np.full((2, 64, 64), np.nan, np.float32)
     room, factor = (rows.ctypes.data, panel.ctypes.data), np.float32(3)
-    reading.pack_queries(places([q], 0)[:, 0], 0, 0, 10, 1, n_rows, lane, n_lanes, factor, *room)
+    micro_panels.pack_queries(places([q], 0)[:, 0], 0, 0, 10, 1, n_rows, lane, n_lanes, factor, *room)
     expected = q[10:, 1 : n_rows + 1].reshape(-1, width)[lane : lane + n_lanes] * factor
-    np.testing.assert_array_equal(panel[:width, :n_lanes], expected.T)
-    np.testing.assert_array_equal(panel[:width, n_lanes : reading.padded(n_lanes)], 0)
+    lanes = [micro_panels.locate_lane(0, width, n_lanes, j) for j in range(reading.padded(n_lanes))]
+    found = np.array([panel.ravel()[first // 4 :: stride // 4][:width] for first, stride in lanes])
+    np.testing.assert_array_equal(found[:n_lanes], expected)
+    np.testing.assert_array_equal(found[n_lanes:], 0)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize(("depth", "part"), [(1, 128), (33, 16), (200, 128)])
+def test_panels_of_any_number_of_lanes_give_their_products_with_keys(depth: int, part: int, dtype: str) -> None:
+    panels, rng = compiled("micro_panels", dtype), np.random.default_rng(depth)
+    k, wide = rng.integers(-9, 9, (29, depth)).astype(dtype), panels.padded(depth)
+    for n_lanes in range(1, PANEL + 1):
+        q, n_vectors = rng.integers(-9, 9, (PANEL, wide)).astype(dtype), -(-n_lanes // panels.LANES)
+        panel, tile = (np.full((n, PANEL), np.nan, dtype) for n in (wide + 1, len(k)))
+        panels.pack_rows(q.ctypes.data, n_lanes, depth, panel.ctypes.data)
+        keys = k.ctypes.data, k.strides[0], len(k)
+        panels.score_tile(*keys, panel.ctypes.data, n_vectors, depth, part, tile.ctypes.data, (8, n_lanes % 2 * 999))
+        np.testing.assert_array_equal(tile[:, :n_lanes], k @ q[:n_lanes, :depth].T)
+        assert np.isnan(panel[wide:]).all()
 
 
 _HASH = """

@@ -1,7 +1,8 @@
 """Code that Numba compiles for the kernel `numba`.
 
-The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `products`, `dots`, `hiding`, `mask_array`,
-`gathering`, `lengths`, `low_bias`, `tiles` and `results`, up to `loops`. Threads take items by `sharing`.
+The forward pass builds on `vectors`, `functions`, `reading`, `prefetching`, `products`, `micro_panels`, `dots`,
+`hiding`, `mask_array`, `gathering`, `lengths`, `low_bias`, `tiles` and `results`, up to `loops`. Threads take items by
+`sharing`.
 `deltas`, `backward_bias`, `backward_tiles` and `backward` compute gradients, `bins` and `maps` attention maps, and
 `merging` merges partial results. `pieces`, `weighing`, `amx` and `amx_tiles` are for processors with AMX. `decorators`
 says how each function is compiled.

@@ -25,6 +25,7 @@ from .hiding import Flags, Keys, clear_hidden, hidden_where, is_any_hidden, seen
 from .lengths import max_query_length, reach_of
 from .low_bias import limit_by_levels, may_leave_out
 from .mask_array import WORD_ITEMS
+from .micro_panels import pack_rows
 from .number import ITEM, REAL, as_real
 from .reading import (
     COPIED,
@@ -39,7 +40,6 @@ from .reading import (
     pitch,
     read,
     readable,
-    transpose_all,
     write,
 )
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head
@@ -138,8 +138,7 @@ def _arrange(panel, rows, width, factor, target):
     if panel.dots != 0:
         copy_rows(rows, row, n_lanes, width, target, row)
     else:
-        fill(rows + n_lanes * row, (padded(n_lanes) - n_lanes) * width, _ZERO)
-        transpose_all(rows, row, n_lanes, width, target, ROW)
+        pack_rows(rows, n_lanes, width, target)
     if factor != _ONE:
         for place in range(target, target + (n_lanes if panel.dots != 0 else PANEL) * row, VECTOR_BYTES):
             store(load(place) * spread(factor), place)

@@ -14,8 +14,9 @@ from .functions import tanh_and_slope
 from .hiding import are_hidden, hide, seen_by_lanes, seen_part, tokens_of
 from .low_bias import is_outside_limits
 from .mask_array import hide_by_array, shown_by_array
+from .micro_panels import score_tile
 from .number import ITEM, OWN_KIND, REAL, as_real
-from .products import multiply, multiply_ahead, score_tile
+from .products import multiply, multiply_ahead
 from .reading import ROW, TOKEN_BYTES, nth, padded, transpose_all
 from .recomputed_weights import weigh_by_lse
 from .rounding import round_as_before, round_small_to_zero
@@ -31,8 +32,8 @@ _with_scaling = replacing("factor", "cap")
 class BackwardPanel(NamedTuple):
     """Queries side by side, and their buffers."""
 
-    queries: int  # address, `(D, 64)`
-    douts: int  # address of the gradients of their outputs, `(E, 64)`
+    queries: int  # address of their micro-panels
+    douts: int  # the same for the gradients of their outputs
     q_rows: int  # address of the queries row by row, `(64, D')`, without the factor
     dout_rows: int  # address, `(64, E')`
     depth: int  # D

@@ -25,10 +25,11 @@ from .joined import join_keys
 from .lengths import max_query_length, reach_of
 from .low_bias import limit_by_levels, put_off_low_tiles
 from .mask_array import WORD_ITEMS
+from .micro_panels import pack_queries
 from .number import IS_DOUBLE, ITEM, REAL, as_real
 from .panels import Block, n_panels_of, panel_of
 from .pieces import STEP, in_steps, split_panel
-from .reading import ROW, address_of, copy_queries, pack_queries, padded, pitch
+from .reading import ROW, address_of, copy_queries, padded, pitch
 from .results import are_finite, are_valid, write_rows
 from .rounding import round_as_before, round_small_to_zero
 from .scores import CHANGE_ITEMS, PLAIN_CHANGE_TYPE, change_of_head

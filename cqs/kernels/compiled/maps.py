@@ -16,15 +16,14 @@ from .hiding import Flags, hide, seen_by_lanes, seen_part, tokens_of
 from .lengths import max_query_length, reach_of
 from .low_bias import is_outside_limits, limit_by_levels, may_leave_out
 from .mask_array import WORD_ITEMS, hide_by_array, shown_by_array
+from .micro_panels import pack_queries, score_tile
 from .number import ITEM, LIMITS, REAL, as_real
 from .panels import PANEL_TYPE, Block, n_panels_of, panel_of
-from .products import score_tile
 from .reading import (
     ROW,
     address_of,
     copy_queries,
     nth,
-    pack_queries,
     padded,
     pitch,
     read,

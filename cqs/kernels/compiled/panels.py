@@ -15,7 +15,7 @@ __all__ = ["PANEL_TYPE", "Block", "Panel", "n_panels_of", "panel_of"]
 class Block(NamedTuple):
     """Queries that see the same keys, in panels, and their buffers."""
 
-    queries: int  # address of panels `(D, 64)`, or of rows `(n, D)` if there are few
+    queries: int  # address of panels, see `micro_panels`, or of rows `(n, D)` if there are few
     depth: int  # D
     n_rows: int  # rows per head: lane = head * n_rows + row
     n_lanes: int

@@ -5,8 +5,8 @@ A product of two small matrices is a sum of outer products, one for each step of
 reads the vectors of `b` and the numbers of `a`, each of which is broadcast to a vector.
 """
 
+from contextlib import contextmanager
 from itertools import product
-from math import ceil
 
 from llvmlite import ir
 from numba import boolean, int64, types, void
@@ -18,7 +18,6 @@ from cqs.kernels.numba.tables import BFLOAT16, FLOAT16
 from .decorators import linked
 from .number import IS_DOUBLE, ITEM, OWN_KIND
 from .prefetching import generate_prefetch
-from .reading import ROW
 from .vectors import (
     FLOAT,
     HAS_32_REGISTERS,
@@ -31,54 +30,81 @@ from .vectors import (
     spread_value,
 )
 
-__all__ = ["multiply", "multiply_ahead", "part_of_score", "score_tile"]
+__all__ = ["MOST_VECTORS", "multiply", "multiply_ahead", "part_of_score", "vectors_beside"]
 
-_MOST_VECTORS = 4 if HAS_32_REGISTERS else 3 if VECTOR_BYTES == 32 else 2  # vectors side by side in a block of sums
+MOST_VECTORS = 4 if HAS_32_REGISTERS else 3 if VECTOR_BYTES == 32 else 2  # vectors side by side in a block of sums
 _MOST_SUMS = 24 if HAS_32_REGISTERS else 12  # vectors in a block of sums; leaves registers for a and b
 _ROWS = (12, 8, 6, 4, 3, 2, 1)  # possible heights of a block of sums; the largest that fits is used
 _ROWS_AHEAD, _FEW_ROWS = _ROWS[1:], _ROWS[2:]  # with registers left for prefetching; for few queries
 _MOST_DEPTH = 128  # products per partial sum: the error of one long sum would exceed that of the plain formula
 _LEAST_PART, _MOST_PART = 16, 32  # the same for the scores of a single query, or of a tiny problem
+_FINE = 1 << 16  # parts of a byte, in which the pace of prefetching is counted
 _INTEGER = ir.IntType(64)
 
 
 def _in_registers(kind, heights, prefetches):
-    """Return an intrinsic for `multiply` with b of dtype `kind`, `n_rows` in `heights` and few vectors.
+    """Return an intrinsic for `multiply` with b of dtype `kind` and at most `MOST_VECTORS`, in blocks of `heights`.
 
     Its `operands` are those of `multiply` from `a` to `c_row`. If it `prefetches`, it does so from the address `ahead`
-    on, and advances by `pace` bytes in each step.
+    on, advances by `pace` for each row and step, and returns the address that it has reached.
     """
 
     @intrinsic
     def multiply_in_registers(typing, n_rows, n_vectors, operands, depth, adds, ahead, pace):
-        def generate(context, builder, _, values):
+        def generate(_, builder, __, values):
             n_rows, n_vectors, operands, depth, adds, ahead, pace = values
-            *factors, c, c_row = cgutils.unpack_tuple(builder, operands)
-            done = builder.append_basic_block("done")
-            cases = builder.switch(builder.add(builder.mul(n_rows, _INTEGER(16)), n_vectors), done)
-            for rows, vectors in product(heights, range(1, _MOST_VECTORS + 1)):
-                if rows * vectors <= _MOST_SUMS:
-                    case = builder.append_basic_block(f"product_{rows}_{vectors}")
-                    cases.add_case(_INTEGER(16 * rows + vectors), case)
-                    builder.position_at_end(case)
-                    sums = _generate_sums(builder, kind, rows, vectors, *factors, depth, prefetches, ahead, pace)
-                    _generate_stores(builder, sums, c, c_row, adds)
-                    builder.branch(done)
-            builder.position_at_end(done)
-            return context.get_dummy_value()
+            a, a_row, *others, c, c_row = cgutils.unpack_tuple(builder, operands)
+            n_left, a, c, ahead = (cgutils.alloca_once_value(builder, x) for x in (n_rows, a, c, ahead))
 
-        return types.void(int64, int64, types.UniTuple(int64, 7), int64, boolean, int64, int64), generate
+            def blocks(rows, vectors):
+                height = _INTEGER(rows)
+                step = builder.udiv(builder.add(builder.mul(pace, height), _INTEGER(_FINE - 1)), _INTEGER(_FINE))
+                with _while_at_least(builder, n_left, height):
+                    factors = _advance(builder, a, builder.mul(a_row, height)), a_row, *others
+                    address = _advance(builder, ahead, builder.mul(step, depth)) if prefetches else None
+                    sums = _generate_sums(builder, kind, rows, vectors, *factors, depth, address, step)
+                    _generate_stores(builder, sums, _advance(builder, c, builder.mul(c_row, height)), c_row, adds)
+
+            for vectors in range(1, MOST_VECTORS + 1):
+                with builder.if_then(builder.icmp_signed("==", n_vectors, _INTEGER(vectors))):
+                    for rows in heights:
+                        if rows * vectors <= _MOST_SUMS:
+                            blocks(rows, vectors)
+            return builder.load(ahead)
+
+        return int64(int64, int64, types.UniTuple(int64, 7), int64, boolean, int64, int64), generate
 
     return multiply_in_registers
 
 
-_block = _in_registers(OWN_KIND, _ROWS, prefetches=False)
-_block_ahead = _in_registers(OWN_KIND, _ROWS_AHEAD, prefetches=True)
-_block_of_float16 = _in_registers(FLOAT16, _FEW_ROWS, prefetches=True)
-_block_of_bfloat16 = _in_registers(BFLOAT16, _FEW_ROWS, prefetches=True)
+_columns = _in_registers(OWN_KIND, _ROWS, prefetches=False)
+_columns_ahead = _in_registers(OWN_KIND, _ROWS_AHEAD, prefetches=True)
+_columns_of_float16 = _in_registers(FLOAT16, _FEW_ROWS, prefetches=True)
+_columns_of_bfloat16 = _in_registers(BFLOAT16, _FEW_ROWS, prefetches=True)
 
 
-def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, depth, prefetches, ahead, pace):
+@contextmanager
+def _while_at_least(builder, variable, n):
+    """Generate a loop that takes n from a variable as long as it has that much."""
+    test, body, after = (builder.append_basic_block(name) for name in ("test", "block", "after"))
+    builder.branch(test)
+    builder.position_at_end(test)
+    builder.cbranch(builder.icmp_signed(">=", builder.load(variable), n), body, after)
+    builder.position_at_end(body)
+    _advance(builder, variable, builder.neg(n))
+    yield
+    builder.branch(test)
+    builder.position_at_end(after)
+
+
+def _advance(builder, variable, n):
+    """Add n to a variable, and return its previous value. LLVM derives no other counters from it."""
+    before = _opaque(builder, builder.load(variable))
+    builder.store(builder.add(before, n), variable)
+    return before
+
+
+def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, depth, ahead, pace):
     """Generate the loop over `depth`. Return the sums, which are in registers, by row and vector."""
     places = list(product(range(rows), range(vectors)))
     before, loop, after = builder.block, *(builder.append_basic_block(name) for name in ("depth", "write"))
@@ -93,7 +119,7 @@ def _generate_sums(builder, kind, rows, vectors, a, a_row, a_depth, b, b_depth, 
     from_a = [pointer(builder, builder.add(row, in_row), FLOAT) for row in rows_of_a]
     below = [spread_value(builder, builder.load(number, align=1)) for number in from_a]
     grown = {(i, j): generate_multiply_add(builder, below[i], beside[j], sums[i, j]) for i, j in places}
-    if prefetches:
+    if ahead is not None:
         generate_prefetch(builder, builder.add(ahead, builder.mul(step, pace)), vectors * n_bytes)
     next_step, next_in_row = builder.add(step, _INTEGER(1)), _opaque(builder, builder.add(in_row, a_depth))
     for phi, later in [(step, next_step), (in_row, next_in_row), *((sums[place], grown[place]) for place in places)]:
@@ -127,9 +153,9 @@ def _opaque(builder, integer):
 
 
 @register_jitable
-def _n_beside(n_vectors):
+def vectors_beside(n_vectors):
     """Return how many of the remaining vectors to compute next. Parts are about equal, since narrow ones are slow."""
-    return -(-n_vectors // 2) if _MOST_VECTORS < n_vectors < 2 * _MOST_VECTORS else min(n_vectors, _MOST_VECTORS)
+    return -(-n_vectors // 2) if MOST_VECTORS < n_vectors < 2 * MOST_VECTORS else min(n_vectors, MOST_VECTORS)
 
 
 @linked(void(*[int64] * 10, boolean))
@@ -154,12 +180,8 @@ def multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, 
     for first in range(0, depth, _MOST_DEPTH):
         vector, n_steps = 0, min(_MOST_DEPTH, depth - first)
         while vector < n_vectors:
-            n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
-            for n in _ROWS:
-                while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                    operands = a + row * a_row, a_row, a_depth, b + before, b_depth, c + row * c_row + before, c_row
-                    _block(n, n_beside, operands, n_steps, adds, 0, 0)
-                    row += n
+            n_beside, before = vectors_beside(n_vectors - vector), vector * VECTOR_BYTES
+            _columns(n_rows, n_beside, (a, a_row, a_depth, b + before, b_depth, c + before, c_row), n_steps, adds, 0, 0)
             vector += n_beside
         a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
 
@@ -171,7 +193,7 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
     Parameters
     ----------
     kind : int
-        Dtype of b: OWN_KIND, or FLOAT16 or BFLOAT16 if there are at most six rows.
+        Dtype of b: OWN_KIND, FLOAT16 or BFLOAT16.
     ahead : (int, int)
         Address and number of the bytes to prefetch.
     """
@@ -179,23 +201,19 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
     if is_own and n_bytes == 0:
         multiply(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, depth, adds)
         return
-    pace_of_a_sum = n_bytes / (n_rows * n_vectors * depth)
+    pace_of_a_sum = _FINE * n_bytes // (n_rows * n_vectors * depth)
     for first in range(0, depth, _MOST_DEPTH):
         vector, n_steps = 0, min(_MOST_DEPTH, depth - first)
         while vector < n_vectors:
-            n_beside, row, before = _n_beside(n_vectors - vector), 0, vector * VECTOR_BYTES
-            from_b = b + (before if is_own else before // 2)
-            for n in _ROWS_AHEAD:
-                while n_rows - row >= n and n * n_beside <= _MOST_SUMS:
-                    operands = a + row * a_row, a_row, a_depth, from_b, b_depth, c + row * c_row + before, c_row
-                    pace = ceil(pace_of_a_sum * n * n_beside)
-                    if is_own:
-                        _block_ahead(n, n_beside, operands, n_steps, adds, address, pace)
-                    elif kind == FLOAT16:
-                        _block_of_float16(n, n_beside, operands, n_steps, adds, address, pace)
-                    else:
-                        _block_of_bfloat16(n, n_beside, operands, n_steps, adds, address, pace)
-                    row, address = row + n, address + pace * n_steps
+            n_beside, before = vectors_beside(n_vectors - vector), vector * VECTOR_BYTES
+            operands = a, a_row, a_depth, b + (before if is_own else before // 2), b_depth, c + before, c_row
+            pace = pace_of_a_sum * n_beside
+            if is_own:
+                address = _columns_ahead(n_rows, n_beside, operands, n_steps, adds, address, pace)
+            elif kind == FLOAT16:
+                address = _columns_of_float16(n_rows, n_beside, operands, n_steps, adds, address, pace)
+            else:
+                address = _columns_of_bfloat16(n_rows, n_beside, operands, n_steps, adds, address, pace)
             vector += n_beside
         a, b, adds = a + n_steps * a_depth, b + n_steps * b_depth, True
 
@@ -204,18 +222,3 @@ def multiply_ahead(a, a_row, a_depth, b, b_depth, c, c_row, n_rows, n_vectors, d
 def part_of_score(are_short, depth):
     """Return how many products of a score are summed at a time; see `cqs.schedule.stacks.needs_short_sums`."""
     return min(max(-(-depth // 4), _LEAST_PART), _MOST_PART) if are_short else _MOST_DEPTH
-
-
-@linked(void(*[int64] * 8, types.UniTuple(int64, 2)))
-def score_tile(k, k_row, n_keys, queries, n_vectors, depth, part, tile, ahead):
-    """Write the products of keys `(n_keys, depth)` and a panel of queries `(depth, 64)` to a tile `(n_keys, 64)`.
-
-    They are summed in parts of `part` products. See `multiply_ahead` for `ahead`.
-    """
-    address, n_bytes = ahead
-    for first in range(0, depth, part):
-        n_steps = min(part, depth - first)
-        share = -(-n_bytes * n_steps // depth)
-        a, b, ahead = k + first * ITEM, queries + first * ROW, (address, share)
-        multiply_ahead(a, k_row, ITEM, b, ROW, tile, ROW, n_keys, n_vectors, n_steps, first > 0, OWN_KIND, ahead)
-        address += share

@@ -1,4 +1,4 @@
-"""Reading inputs of any dtype and strides, in place or copied, and packing queries side by side."""
+"""Reading inputs of any dtype and strides, in place or copied."""
 
 from typing import NamedTuple
 
@@ -33,7 +33,6 @@ __all__ = [
     "locate_query",
     "nth",
     "number_at",
-    "pack_queries",
     "padded",
     "pitch",
     "place",
@@ -310,14 +309,3 @@ def copy_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, fac
         else:
             copy_row(row, item_bytes, kind, width, factor, target, padded(width))
         r, i = (r, i + 1) if i + 1 < n_rows else (r + 1, 0)
-
-
-@linked(void(int64[:, ::1], int64, int64, int64, int64, int64, int64, int64, REAL, int64, int64))
-def pack_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, factor, rows, panel):
-    """Write the queries of some lanes side by side to a panel. `rows` is a buffer for `copy_queries`."""
-    copy_queries(queries, shifts, batch, head, first, n_rows, lane, n_lanes, factor, rows)
-    width = queries[batch, 5]
-    stride = padded(width) * ITEM
-    for target in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
-        store(spread(_ZERO), target)
-    transpose_all(rows, stride, n_lanes, width, panel, ROW)

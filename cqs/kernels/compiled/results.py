@@ -9,6 +9,7 @@ from .decorators import compiled, linked
 from .dots import is_of_few
 from .exact_products import product_minus
 from .functions import LIFT
+from .micro_panels import locate_lane
 from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE
 from .reading import ROW, read, transpose_all, write
@@ -77,10 +78,13 @@ def _log_sum(top, scale, total):
 @register_jitable
 def _is_query_nan(panel, j):
     """Return whether the query of a lane has a NaN; False for AMX, which has only its pieces."""
-    of_lane, of_number = (panel.depth * ITEM, ITEM) if is_of_few(panel) else (ITEM, ROW)
+    if is_of_few(panel):
+        query, stride = panel.queries + j * panel.depth * ITEM, ITEM
+    else:
+        query, stride = locate_lane(panel.queries, panel.depth, panel.n_lanes, j)
     is_nan = False
     for d in range(panel.depth if panel.pieces == 0 else 0):
-        is_nan |= np.isnan(read(panel.queries + j * of_lane + d * of_number, _ZERO))
+        is_nan |= np.isnan(read(query + d * stride, _ZERO))
     return is_nan
 
 

@@ -26,9 +26,10 @@ from .hiding import (
 )
 from .low_bias import bias_hides_all, is_outside_limits
 from .mask_array import array_hides_all, hide_by_array, shown_by_array
+from .micro_panels import score_tile
 from .number import ITEM, LIMITS, OWN_KIND, REAL, as_real
 from .panels import PANEL_TYPE, n_panels_of, panel_of
-from .products import multiply_ahead, score_tile
+from .products import multiply_ahead
 from .reading import (
     COPIED,
     HALVES_IN_PLACE,
@@ -78,6 +79,7 @@ _ZERO, _NOTHING = as_real(0), as_real(-np.inf)
 _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
 _MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of the rows saves more time than it takes
+_MOST_KEY_BYTES = 1024  # of a key that any number of queries read in place
 _ENOUGH = as_real(8)  # weights may reach 2^8 before the maximum is raised
 
 
@@ -287,12 +289,15 @@ def tile_at(chunks, batch, head, runs, p, key, most_keys):
 
 
 @register_jitable
-def _access_of(block, rows):
-    """Return how a block reads keys or values; see `readable`."""
+def _access_of(block, rows, are_keys):
+    """Return how a block reads keys or values; see `readable`.
+
+    Keys are read number by number, and a few rows at a time, so a copy gains nothing unless these share cache sets.
+    """
     if is_of_few(block):
         return HALVES_IN_PLACE
-    is_brief = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE
-    return IN_PLACE if is_brief and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
+    gains_little = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE or (are_keys and rows.row_bytes <= _MOST_KEY_BYTES)
+    return IN_PLACE if gains_little and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
 
 
 @register_jitable
@@ -318,11 +323,11 @@ def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values,
         return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, room.words), end
     if are_hidden(hidden_here, n) or is_skipped(change, block, token + key, n):
         return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
-    k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows))
+    k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows, True))
     if values != 0:
         # for few queries, a copy would take a fifth of the time
         is_cleared = not is_of_few(block) and is_any_hidden(hidden_here, n)
-        v = readable(v_rows, values, block.width, COPIED if is_cleared else _access_of(block, v_rows))
+        v = readable(v_rows, values, block.width, COPIED if is_cleared else _access_of(block, v_rows, False))
         if is_cleared:
             clear_hidden(v[0], v[1], block.width, hidden_here, n)
     return Keys(*k, *v, key, n, kind, seen_at, token, hidden, 0), key + n

@@ -58,10 +58,10 @@ _HAS_512_BITS, _HAS_256_BITS = "+avx512f" in _FEATURES, "+avx2" in _FEATURES
 HAS_FLOAT16 = _IS_ARM or "+f16c" in _FEATURES
 HAS_FMA = _IS_ARM or "+fma" in _FEATURES
 HAS_SCALING = _HAS_512_BITS and "+avx512dq" in _FEATURES  # instructions for fractions, and for powers of 2
-HAS_32_REGISTERS = _IS_ARM or _HAS_512_BITS
 _HAS_AMX = {"+amx-tile", "+amx-bf16", "+avx512f", "+avx512bw"} <= set(_FEATURES) and platform.system() == "Linux"
 HAS_AMX_TILES = _HAS_AMX and not IS_DOUBLE
 VECTOR_BYTES = 64 if _HAS_512_BITS else 32 if _HAS_256_BITS else 16
+HAS_32_REGISTERS = _IS_ARM or VECTOR_BYTES == 64
 LANES = VECTOR_BYTES // ITEM  # numbers per vector
 FLOAT = ir.DoubleType() if IS_DOUBLE else ir.FloatType()
 VECTOR = ir.VectorType(FLOAT, LANES)
@@ -142,9 +142,10 @@ any_less = _compared(lambda builder, bits: builder.icmp_unsigned("!=", bits, bit
 all_less = _compared(lambda builder, bits: builder.icmp_unsigned("==", bits, bits.type(2**LANES - 1)))
 
 
-def interleaved(builder, a, b):
-    """Return the first halves of two vectors interleaved, and their second halves interleaved."""
-    halves = [[n // 2 + (n % 2) * LANES + half * LANES // 2 for n in range(LANES)] for half in range(2)]
+def interleaved(builder, a, b, part=LANES):
+    """Return the first halves of two vectors interleaved, and their second halves; or those of each `part` lanes."""
+    first = [n - n % part + n % part // 2 + (n % 2) * LANES for n in range(LANES)]
+    halves = first, [place + part // 2 for place in first]
     return [builder.shuffle_vector(a, b, ir.Constant(_INTEGERS_32, places)) for places in halves]
 
 
@@ -217,9 +218,24 @@ def _row(builder, address, row_bytes, n):
 
 
 def _transposed(builder, rows):
-    for _ in range(LANES.bit_length() - 1):
-        pairs = zip(rows[: LANES // 2], rows[LANES // 2 :], strict=True)
-        rows = [row for a, b in pairs for row in interleaved(builder, a, b)]
+    """Return the columns of a square. With AVX2, numbers change between the halves of vectors once, as that is slow."""
+    if VECTOR_BYTES != 32:
+        return _transposed_in_parts(builder, rows)
+    half = LANES // 2
+    pairs = list(zip(rows[:half], rows[half:], strict=True))
+    columns = []
+    for first in (0, half):
+        places = ir.Constant(_INTEGERS_32, [start + first + n for start in (0, LANES) for n in range(half)])
+        columns += _transposed_in_parts(builder, [builder.shuffle_vector(a, b, places) for a, b in pairs])
+    return columns
+
+
+def _transposed_in_parts(builder, rows):
+    """Transpose each of the squares that some rows have side by side."""
+    n = len(rows)
+    for _ in range(n.bit_length() - 1):
+        pairs = zip(rows[: n // 2], rows[n // 2 :], strict=True)
+        rows = [row for a, b in pairs for row in interleaved(builder, a, b, n)]
     return rows
 
 
