@@ -1,5 +1,6 @@
 """Masks and functions that Python, NumPy or pandas would silently take for others are read as meant, or refused."""
 
+import json
 import pickle
 from functools import partial, reduce, wraps
 from operator import or_
@@ -10,7 +11,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import OptionError, ShapeError
 from cqs.functions.used_values import uses_compiled
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate, Random, Ranges
 from cqs.scores import ALiBi
@@ -168,3 +169,19 @@ def test_errors_say_what_to_write_for_the_habits_of_other_libraries() -> None:
         Documents.from_segments([[0, 1, 0]])
     with pytest.raises(cqs.CQSError, match="if entries share `q`, repeat it"):
         cqs.attention(QKV[0, 0], *QKV[1:])
+
+
+def test_a_padding_mask_is_not_taken_for_the_lengths_of_documents() -> None:
+    q, attention_mask = np.zeros((2, 1, 20, 4)), (np.arange(20) < [[20], [15]]).astype(int)
+    with pytest.raises(ShapeError, match=r"20 ones and zeros, for 20 tokens in batch entry \(1,\)"):
+        cqs.attention(q, q, q, mask=cqs.masks.Documents(attention_mask))
+    _, lse = cqs.attention(q, q, q, mask=attention_mask[..., None, None, :] == 1, return_lse=True)  # the remedy
+    np.testing.assert_allclose(np.exp(lse[:, 0, 0]), [20, 15])
+
+
+def test_a_plan_whose_mask_lacks_a_field_is_refused() -> None:
+    mask = cqs.masks.Causal(3) | cqs.masks.Sinks(2)
+    values = json.loads(cqs.plan(*[(1, 20, 4)] * 3, mask=mask).to_json())
+    del values["problem"]["mask"]["left"]["offset"]
+    with pytest.raises(OptionError, match="all fields of `Causal`, got no `offset`"):
+        cqs.Plan.from_json(json.dumps(values))

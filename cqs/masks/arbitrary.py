@@ -23,6 +23,7 @@ from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
 from cqs.masks.reading import booleans_of, read_tensor
+from cqs.masks.unbound import check_within, unselected_error
 from cqs.pickling import reduce_compactly
 from cqs.storage import Storage, storage_of
 from cqs.types import Booleans, Integers
@@ -125,6 +126,7 @@ class Dense(Deferrable, EvaluatedMask):
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Evaluate the rectangle for every head, block by block, until two pairs differ. Its size is not limited."""
+        self._check(rows, cols)
         of_axes = zip((rows, cols), self.array.strides[-2:], strict=True)
         rows, cols = (part if stride else part[:1] for part, stride in of_axes)  # one of a broadcast axis is enough
         if self._storage is Storage.TRANSPOSED:
@@ -133,22 +135,34 @@ class Dense(Deferrable, EvaluatedMask):
 
     def count(self, rows: range, cols: range) -> int:
         """Count the visible pairs in the order in which they are stored."""
+        self._check(rows, cols)
         if self._storage is Storage.TRANSPOSED:
             return Dense(self.array.mT).count(cols, rows)
         return Mask.count(self, rows, cols)
 
     def _columns_seen(self, rows: range, cols: range) -> Iterator[tuple[int, Booleans]]:
+        self._check(rows, cols)
         return Mask._columns_seen(self, rows if self.array.strides[-2] else rows[:1], cols)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the pairs. Only for an array without batch entries and heads."""
-        seen: Booleans = self.array.reshape(self.array.shape[-2:])[q_idx, k_idx]
+        seen: Booleans = self._of_one_head[q_idx, k_idx]
         return seen
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return a view of the rectangle. Only for an array without batch entries and heads."""
-        seen = self.array.reshape(self.array.shape[-2:])
-        return np.asarray(seen[rows.start : rows.stop, cols.start : cols.stop])
+        self._check(rows, cols)
+        return np.asarray(self._of_one_head[rows.start : rows.stop, cols.start : cols.stop])
+
+    @property
+    def _of_one_head(self) -> Booleans:
+        if not self.is_shared:
+            raise unselected_error(self)
+        return self.array.reshape(self.array.shape[-2:])
+
+    def _check(self, rows: range, cols: range) -> None:
+        check_within("rows", rows, self.array.shape[-2])
+        check_within("cols", cols, self.array.shape[-1])
 
     def __repr__(self) -> str:
         return f"Dense(<bool array of shape {self.array.shape}>)"

@@ -20,6 +20,7 @@ from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.reading import booleans_of
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.masks.summed_layouts import counts_in_layouts
+from cqs.masks.unbound import check_within, unselected_error
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -154,6 +155,8 @@ class Blocks(Deferrable):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the blocks of the pairs. Only for a layout without batch entries and heads."""
+        if not self.is_shared:
+            raise unselected_error(self)
         layout = self.layout.reshape(self.layout.shape[-2:])
         if not layout.size:
             return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), bool)
@@ -170,6 +173,8 @@ class Blocks(Deferrable):
         """Return `visible` for a rectangle. Only for a layout without batch entries and heads."""
         if not rows or not cols:
             return np.zeros((len(rows), len(cols)), bool)
+        if not self.is_shared:
+            raise unselected_error(self)
         touched = self._touched(rows, cols)
         for part, size, axis in zip((cols, rows), self._sizes[::-1], (-1, -2), strict=True):
             block = np.arange(part.start, part.stop) // size
@@ -247,6 +252,8 @@ class Blocks(Deferrable):
         if not rows or not cols:
             return self.layout[..., :0, :0]
         n_queries, n_keys = self._sizes
+        check_within("rows", rows, self.layout.shape[-2] * n_queries)
+        check_within("cols", cols, self.layout.shape[-1] * n_keys)
         top, left = rows.start // n_queries, cols.start // n_keys
         return self.layout[..., top : -(-rows.stop // n_queries), left : -(-cols.stop // n_keys)]
 

@@ -15,11 +15,14 @@ from cqs.graphs import untraced
 from cqs.masks.bands import FARTHEST, n_before
 from cqs.masks.deferred import Deferrable, Deferred, must_wait
 from cqs.masks.entries import check_broadcast, check_together, entry, nested, parts_of, shape_of
-from cqs.masks.mask import Coverage, Mask, unselected_error
+from cqs.masks.mask import Coverage, Mask
 from cqs.masks.spans import clipped
+from cqs.masks.unbound import unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["Documents"]
+
+_LEAST_FLAGS = 12  # fewer ones and zeros may well be the lengths of a small example
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +172,7 @@ class Documents(Deferrable):
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Raise a `ShapeError` if documents do not fit the batch or have more tokens than there are.
 
-        Numbers that look like the documents of the tokens, or like the bounds of documents, are refused as well.
+        Numbers that look like the documents of the tokens, bounds of documents or a padding mask are refused as well.
         """
         check_broadcast("lengths", self.lengths, batch)
         check_broadcast("key_lengths", self._keys, batch)
@@ -177,6 +180,10 @@ class Documents(Deferrable):
             if self.key_lengths is None and _are_numbers(queries, n_queries):
                 got = f"{n_queries} numbers that ascend, for {n_queries} tokens{where}"
                 remedy = "if they say which document each token is of, give `Documents.from_segments(numbers)`"
+                raise ShapeError.of("lengths", "count the tokens of each document", got, remedy)
+            if self.key_lengths is None and _are_flags(queries, n_queries):
+                got = f"{n_queries} ones and zeros, for {n_queries} tokens{where}"
+                remedy = "if they mark padding, give booleans as the mask: `attention_mask[..., None, None, :] == 1`"
                 raise ShapeError.of("lengths", "count the tokens of each document", got, remedy)
             self._check_sum("lengths", queries, "queries", n_queries, where)
             self._check_sum("lengths" if self.key_lengths is None else "key_lengths", keys, "keys", n_keys, where)
@@ -319,6 +326,11 @@ def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:
     """
     is_ascending = len(lengths) == n_tokens > 1 and list(lengths) == sorted(lengths)
     return is_ascending and (sum(lengths) != n_tokens or not any(lengths[:4]))
+
+
+def _are_flags(lengths: Sequence[int], n_tokens: int) -> bool:
+    """Whether these look like a padding mask rather than lengths."""
+    return len(lengths) == n_tokens >= _LEAST_FLAGS and set(lengths) == {0, 1}
 
 
 def _readable(ids: Any) -> Any:

@@ -10,7 +10,8 @@ import numpy.typing as npt
 from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
 from cqs.masks.deferred import Deferrable
-from cqs.masks.mask import Mask, unselected_error
+from cqs.masks.mask import Mask
+from cqs.masks.unbound import unselected_error
 from cqs.types import Integers
 
 __all__ = [

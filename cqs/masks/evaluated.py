@@ -3,7 +3,8 @@
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
-from cqs.masks.mask import Mask, unselected_error
+from cqs.masks.mask import Mask
+from cqs.masks.unbound import unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["EvaluatedMask", "PerHeadMask"]

@@ -13,10 +13,11 @@ from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
 from cqs.masks.bands import FARTHEST
 from cqs.masks.deferred import Deferrable
-from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask, unselected_error
+from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.reading import read_array
 from cqs.masks.runs import gap_of_scattered, runs_around, union_of
 from cqs.masks.spans import clipped
+from cqs.masks.unbound import check_within, unselected_error
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -137,6 +138,7 @@ class KeyLists(Deferrable):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle, by marking the keys of its rows."""
+        check_within("rows", rows, self.indices.shape[-2])
         lists, seen = self._of_one_head[rows.start : rows.stop], np.zeros((len(rows), len(cols)), bool)
         for some in self._in_steps(len(rows)):
             _mark(seen[some], lists[some] - cols.start, _are_in(lists[some], cols))
@@ -173,6 +175,7 @@ class KeyLists(Deferrable):
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return runs around the keys of all heads. Many keys are marked in a bounded number of equal cells."""
+        check_within("rows", rows, self.indices.shape[-2])
         lists, gap = self.indices[..., rows.start : rows.stop, :], gap_of_scattered(len(rows))
         if lists.size <= MOST_SEGMENTS:
             keys = lists[_are_in(lists, cols)]
@@ -185,6 +188,7 @@ class KeyLists(Deferrable):
 
     def _seen(self, rows: range, cols: range) -> Iterator[Integers]:
         """Yield the keys of `cols` that are in the lists of some rows of all heads, some thousand at a time."""
+        check_within("rows", rows, self.indices.shape[-2])
         lists = self.indices[..., rows.start : rows.stop, :]
         parts: Any = np.nditer(lists, ["external_loop", "buffered", "zerosize_ok"], order="C", buffersize=MOST_SEGMENTS)
         return (keys[_are_in(keys, cols)] for keys in parts)

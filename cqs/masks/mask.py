@@ -13,13 +13,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from cqs.errors import OptionError
 from cqs.masks.combinable import Combinable
 from cqs.masks.runs import gap_to_close, merged, runs_around, union_of
 from cqs.masks.spans import cuts_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "summed_up_to", "unselected_error"]
+__all__ = ["MOST_EVALUATED", "MOST_PAIRS", "MOST_SEGMENTS", "Coverage", "Mask", "summed_up_to"]
 
 MOST_PAIRS = 1 << 16  # pairs that are evaluated together; plans count this memory for each thread
 MOST_SEGMENTS = 1 << 13  # rows times segments that are computed together, in a few arrays of 64 KiB
@@ -56,7 +55,8 @@ class Mask(Combinable, ABC):
     is True, `visible` is True everywhere.
 
     A mask does not know the sizes of a problem. So if its array has an axis of length 1 that stands for all queries or
-    keys, `bind` it before you ask it about pairs, as `cqs.attention` does:
+    keys, `bind` it before you ask it about pairs, as `cqs.attention` does. Rectangles beyond the array raise a
+    `ShapeError`.
 
     >>> from cqs.masks import Dense
     >>> Dense([[True, False, True]]).bind(batch=(), n_heads=1, n_queries=5, n_keys=3).count(range(5), range(3))
@@ -330,12 +330,6 @@ class Mask(Combinable, ABC):
             value = getattr(self, attribute.name)
             values[attribute.name] = value.to_dict() if isinstance(value, Mask) else _in_tuples(value)
         return values
-
-
-def unselected_error(mask: Mask) -> OptionError:
-    """Return the error for asking a mask about pairs, if the answer may depend on the batch entry or head."""
-    remedy = "choose one first, as in `mask.bind((B,), H, T, S).at((b, h))`"
-    return OptionError.of("mask", "be that of one batch entry and head", type(mask).__name__, remedy)
 
 
 def _in_tuples(value: Any) -> Any:

@@ -12,8 +12,9 @@ from cqs.errors import ShapeError
 from cqs.masks.bands import FARTHEST, Sinks
 from cqs.masks.deferred import Deferrable
 from cqs.masks.entries import Entries, check_broadcast, check_together, entries, entry, most, shape_of
-from cqs.masks.mask import MOST_PAIRS, Coverage, Mask, unselected_error
+from cqs.masks.mask import MOST_PAIRS, Coverage, Mask
 from cqs.masks.spans import clipped
+from cqs.masks.unbound import unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["Corner", "KeyLengths", "padding_of"]

@@ -17,6 +17,7 @@ from cqs.masks.mask import Mask
 from cqs.masks.reading import read_array
 from cqs.masks.runs import MOST_GAP, gap_of_scattered, merged, union_of
 from cqs.masks.spans import clipped, pairs_of
+from cqs.masks.unbound import check_within, unselected_error
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -94,6 +95,8 @@ class Ranges(Deferrable):
 
     @property
     def _of_one_head(self) -> list[Integers]:
+        if not self.is_shared:
+            raise unselected_error(self)
         return [x.reshape(x.shape[-1:]) for x in self._bounds]
 
     @property
@@ -143,6 +146,7 @@ class Ranges(Deferrable):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle, without comparing each pair unless it is narrow."""
+        check_within("rows", rows, self._bounds[0].shape[-1])
         if len(cols) < _FEW_KEYS:
             return Mask.block(self, rows, cols)
         return pairs_of(self.all_spans(np.arange(rows.start, rows.stop), cols), cols)
@@ -172,6 +176,7 @@ class Ranges(Deferrable):
 
     def _seen(self, rows: range, cols: range) -> Iterator[Integers]:
         """Yield the parts of the ranges that are in `cols`, for some rows of all heads: the first keys and the ends."""
+        check_within("rows", rows, self._bounds[0].shape[-1])
         step = max(_AT_ONCE // max(prod(self.lead), 1), 1)
         for first in range(rows.start, rows.stop, step):
             starts, stops = (x[..., first : min(first + step, rows.stop)] for x in self._bounds)
