@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from cqs import huggingface
-from cqs.errors import OptionError
+from cqs.errors import OptionError, ShapeError
 from cqs.huggingface.masks import carried, mask_of
 from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
 from cqs.masks.conversion import as_mask
@@ -347,3 +347,11 @@ def test_a_backward_hook_keeps_the_rule_and_the_loss(monkeypatch: pytest.MonkeyP
 def test_a_model_runs_without_numbers() -> None:
     with torch._subclasses.FakeTensorMode():
         left_padded_loss().backward()
+
+
+@pytest.mark.parametrize("shape", [(2, 6), (6, 3), (6,), (3, 1, 6), (3, 6, 6)], ids=str)
+def test_padding_of_another_shape_is_refused_by_its_name(shape: tuple[int, ...]) -> None:
+    padding, function = torch.ones(shape, dtype=torch.bool), transformers.masking_utils.causal_mask_function
+    padding[..., -1] = False
+    with pytest.raises(ShapeError, match=r"`attention_mask` must be \(B, S\) with B = 3, got shape"):
+        mask_of(batch_size=3, q_length=6, kv_length=6, mask_function=function, attention_mask=padding)

@@ -8,6 +8,7 @@ from typing import Any, cast
 import numpy as np
 
 from cqs.backend.arrays import may_have_derivative
+from cqs.errors import ShapeError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
@@ -107,11 +108,21 @@ def _mask(
     if rule is None:
         return _transformers_mask("sdpa_mask", queries, keys, attention_mask=attention_mask, **arguments, **options)
     if attention_mask is not None:
+        _check_padding(attention_mask, batch_size)
         masking_utils = import_module("transformers.masking_utils")
         padded = masking_utils.prepare_padding_mask(attention_mask, len(keys), keys.start)[:, keys.start : keys.stop]
         padding = _of_keys(padded.bool(), max(queries.stop - keys.start, 0) if _is_causal(rule) else None)
         rule = rule if padding is None else _both(rule, padding)
     return rule
+
+
+def _check_padding(attention_mask: Array, batch_size: int) -> None:
+    """Raise a `ShapeError` unless it is clear which keys of each text are padding. One text may stand for all."""
+    shape = tuple(attention_mask.shape)
+    fits = len(shape) == 2 and (batch_size == 1 or shape[0] in (1, batch_size))
+    if not fits and (len(shape) < 2 or not attention_mask.all()):
+        remedy = "give that of the tokenizer for this batch, or (B, 1, T, S) for pairs of tokens"
+        raise ShapeError.of("attention_mask", f"be (B, S) with B = {batch_size}", f"shape {shape}", remedy)
 
 
 def _transformers_mask(name: str, queries: range, keys: range, **arguments: Any) -> Array:
