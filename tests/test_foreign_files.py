@@ -111,3 +111,18 @@ def test_a_job_may_begin_in_a_directory_that_looks_empty(qkv: Arrays, job: Path)
     (job / ".DS_Store").touch()
     cqs.attention(*qkv, workers=7, job=job)
     assert (job / ".DS_Store").exists()
+
+
+def test_a_zarr_array_with_empty_chunks_is_refused(cli: Run) -> None:
+    pytest.importorskip("zarr").create_array("v.zarr", data=np.load("v.npy"))
+    metadata = json.loads(Path("v.zarr/zarr.json").read_text())
+    metadata["chunk_grid"]["configuration"]["chunk_shape"][-2] = 0
+    Path("v.zarr/zarr.json").write_text(json.dumps(metadata))
+    assert_refused(cli("run q.npy k.npy v.zarr -o out.npy"), "v.zarr")
+
+
+def test_a_foreign_file_does_not_count_for_the_size_of_a_job(cli: Run) -> None:
+    assert cli("run inputs.npz --job run.job -o out.npy")[0] == 0
+    before = cli("job run.job --json")
+    Path("run.job/results/202701.npz").write_bytes(bytes(1000))
+    assert cli("job run.job --json") == before

@@ -72,7 +72,7 @@ def progress_of(job: str) -> JobProgress:
     directory, begun = opened_job("DIR", job)
     done = directory.done(begun)
     missing = [i for i in range(begun.n_tasks) if not done[i]]
-    return JobProgress(job, begun.n_tasks, sum(done), directory.n_bytes(), ranges(missing))
+    return JobProgress(job, begun.n_tasks, sum(done), directory.n_bytes(begun.n_tasks), ranges(missing))
 
 
 def opened_job(option: str, job: str) -> tuple[JobDirectory, Manifest]:

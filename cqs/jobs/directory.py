@@ -134,9 +134,9 @@ class JobDirectory:
         except OSError:
             return False
 
-    def n_bytes(self) -> int:
-        """Return the total size of all results in bytes."""
-        return sum(self._of(i).stat().st_size for i in self._numbers())
+    def n_bytes(self, n_tasks: float = math.inf) -> int:
+        """Return the total size in bytes of the results of a job that has so many tasks."""
+        return sum(self._of(i).stat().st_size for i in self._numbers(n_tasks))
 
     def save(self, manifest: Manifest, result: TaskResult) -> int:
         """Save a result, and return its size in bytes. See `cqs.jobs.records`.

@@ -78,7 +78,7 @@ def layout_of(array: Any, name: str, requests: int = 1) -> Layout:
     Raises
     ------
     SourceError
-        If its chunks or shards differ in shape.
+        If its chunks or shards differ in shape, or are empty.
     """
     try:
         chunks, shards, itemsize = tuple(array.chunks), array.shards, np.dtype(array.dtype).itemsize
@@ -86,6 +86,9 @@ def layout_of(array: Any, name: str, requests: int = 1) -> Layout:
         remedy = "use an array whose `chunks` and `shards` are one number for each axis"
         raise SourceError.of(name, "have a regular grid of chunks", "a rectilinear one", remedy) from None
     files = tuple(shards or chunks)
+    if 0 in (*chunks, *files) and 0 not in array.shape:
+        got = f"shape {chunks if 0 in chunks else files}"
+        raise SourceError.of(name, "have chunks that are not empty", got, "its metadata is damaged: create it again")
     # chunks of a shard can be read individually, unless the shard as a whole is compressed
     n_codecs = len(getattr(array.metadata, "codecs", ()))
     unit = chunks if shards is None or n_codecs == 1 else files
