@@ -14,12 +14,14 @@ from .decorators import linked
 from .number import ITEM, OWN_KIND, REAL, as_real
 from .products import MOST_VECTORS, multiply_ahead, vectors_beside
 from .reading import ROW, copy_queries, padded, transpose_all
-from .vectors import LANES, VECTOR_BYTES, spread, store
+from .vectors import HAS_AMX_TILES, LANES, VECTOR_BYTES, spread, store
 
 __all__ = ["locate_lane", "pack_queries", "pack_rows", "score_tile"]
 
 _ZERO = as_real(0)
-_IS_SINGLE = MOST_VECTORS * VECTOR_BYTES == ROW  # then it is `(D, 64)` for any number of lanes, as AMX expects
+_IS_SINGLE = MOST_VECTORS * VECTOR_BYTES == ROW  # then it is `(D, 64)` for any number of lanes
+
+assert _IS_SINGLE or not HAS_AMX_TILES, "`split_panel` reads whole panels"
 
 
 @register_jitable
@@ -42,7 +44,10 @@ def locate_lane(panel, depth, n_lanes, lane):
 
 @linked(void(*[int64] * 4))
 def pack_rows(rows, n_lanes, depth, panel):
-    """Write rows `(n_lanes, padded(depth))` side by side to a panel. Rows of zeros are appended to fill a vector."""
+    """Write rows `(n_lanes, padded(depth))` side by side to a panel.
+
+    `rows` must have room for `padded(n_lanes)` rows. Those that fill the last vector are set to 0.
+    """
     first, n_vectors, stride = 0, -(-n_lanes // LANES), padded(depth) * ITEM
     for place in range(rows + n_lanes * stride, rows + padded(n_lanes) * stride, VECTOR_BYTES):
         store(spread(_ZERO), place)

@@ -323,11 +323,11 @@ def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values,
         return Keys(*k, *v, 0, n_listed, kind, seen_at, token, 0, room.words), end
     if are_hidden(hidden_here, n) or is_skipped(change, block, token + key, n):
         return Keys(0, 0, 0, 0, 0, 0, key, 0, kind, seen_at, token, hidden, 0), key + n
-    k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows, True))
+    k = v = readable(k_rows, room.keys, block.depth, _access_of(block, k_rows, are_keys=True))
     if values != 0:
         # for few queries, a copy would take a fifth of the time
         is_cleared = not is_of_few(block) and is_any_hidden(hidden_here, n)
-        v = readable(v_rows, values, block.width, COPIED if is_cleared else _access_of(block, v_rows, False))
+        v = readable(v_rows, values, block.width, COPIED if is_cleared else _access_of(block, v_rows, are_keys=False))
         if is_cleared:
             clear_hidden(v[0], v[1], block.width, hidden_here, n)
     return Keys(*k, *v, key, n, kind, seen_at, token, hidden, 0), key + n
