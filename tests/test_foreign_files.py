@@ -103,7 +103,7 @@ def test_a_job_leaves_other_files_among_its_results_alone(qkv: Arrays, job: Path
     with pytest.raises(SourceError, match="removed 1 result"):
         cqs.attention(*qkv, job=job)
     assert all(path.exists() for path in others)
-    assert JobDirectory(job).n_bytes() > 0
+    assert JobDirectory(job).n_bytes(7) > 0
 
 
 def test_a_job_may_begin_in_a_directory_that_looks_empty(qkv: Arrays, job: Path) -> None:

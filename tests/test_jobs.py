@@ -74,7 +74,7 @@ def test_a_call_that_is_complete_is_not_computed_again(qkv: Arrays, job: Path) -
     assert cqs.attention(*qkv, job=job, on_event=recorder).tobytes() == first.tobytes()
     counters = recorder.counters
     assert counters.n_tasks == counters.read == counters.saved == 0
-    assert counters.loaded == JobDirectory(job).n_bytes() > 0
+    assert counters.loaded == JobDirectory(job).n_bytes(7) > 0
 
 
 def test_results_take_one_output_by_default(job: Path) -> None:
@@ -86,7 +86,7 @@ def test_results_take_one_output_by_default(job: Path) -> None:
     out = cqs.attention(*qkv, job=job, on_event=recorder)
     assert n_tasks == 31
     assert recorder.counters.n_tasks == n_tasks - n_tasks // 2
-    assert out.nbytes < JobDirectory(job).n_bytes() < 1.25 * out.nbytes
+    assert out.nbytes < JobDirectory(job).n_bytes(n_tasks) < 1.25 * out.nbytes
     assert out.tobytes() == cqs.attention(*qkv, job=job.with_name("whole.job")).tobytes()
 
 

@@ -1,7 +1,6 @@
 """The directory of a job: a manifest, and one file per result. Any number of runs may write to it at the same time."""
 
 import errno
-import math
 import os
 import re
 import shutil
@@ -134,7 +133,7 @@ class JobDirectory:
         except OSError:
             return False
 
-    def n_bytes(self, n_tasks: float = math.inf) -> int:
+    def n_bytes(self, n_tasks: int) -> int:
         """Return the total size in bytes of the results of a job that has so many tasks."""
         return sum(self._of(i).stat().st_size for i in self._numbers(n_tasks))
 
@@ -206,7 +205,7 @@ class JobDirectory:
                 return
             unfinished.replace(self._manifest)
 
-    def _numbers(self, n_tasks: float = math.inf) -> Iterator[int]:
+    def _numbers(self, n_tasks: int) -> Iterator[int]:
         """Yield the indices of tasks that have a result file. No list is built, because there may be very many."""
         if self._results.is_dir():
             with os.scandir(self._results) as entries:
