@@ -117,7 +117,10 @@ def _mask(
 
 
 def _check_padding(attention_mask: Array, batch_size: int) -> None:
-    """Raise a `ShapeError` unless it is clear which keys of each text are padding. One text may stand for all."""
+    """Raise a `ShapeError` unless it is clear which keys of each text are padding.
+
+    Layers broadcast a single text. A mask of ones hides nothing, whatever its number of rows.
+    """
     shape = tuple(attention_mask.shape)
     fits = len(shape) == 2 and (batch_size == 1 or shape[0] in (1, batch_size))
     if not fits and (len(shape) < 2 or not attention_mask.all()):

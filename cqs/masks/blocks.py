@@ -155,9 +155,7 @@ class Blocks(Deferrable):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the blocks of the pairs. Only for a layout without batch entries and heads."""
-        if not self.is_shared:
-            raise unselected_error(self)
-        layout = self.layout.reshape(self.layout.shape[-2:])
+        layout = self._of_one_head(self.layout)
         if not layout.size:
             return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), bool)
         blocks = np.minimum(k_idx // self._sizes[1], self.layout.shape[-1] - 1)  # `segments` may ask about the end
@@ -173,18 +171,16 @@ class Blocks(Deferrable):
         """Return `visible` for a rectangle. Only for a layout without batch entries and heads."""
         if not rows or not cols:
             return np.zeros((len(rows), len(cols)), bool)
-        if not self.is_shared:
-            raise unselected_error(self)
-        touched = self._touched(rows, cols)
+        touched = self._of_one_head(self._touched(rows, cols))
         for part, size, axis in zip((cols, rows), self._sizes[::-1], (-1, -2), strict=True):
             block = np.arange(part.start, part.stop) // size
             touched = touched.take(block - part.start // size, axis)
-        return touched.reshape(len(rows), len(cols))
+        return touched
 
     def edges(self, queries: Integers) -> Integers:
         """Return the first keys of the blocks that are seen if the one before is not, and the other way round."""
         assert self.has_edges, "they were not looked for"
-        turns = self._turns.reshape(self._turns.shape[-2:])[queries // self._sizes[0]]
+        turns: npt.NDArray[np.int32] = self._of_one_head(self._turns)[queries // self._sizes[0]]
         return turns * np.int64(self._sizes[1])
 
     def segments_of_heads(
@@ -246,6 +242,11 @@ class Blocks(Deferrable):
         if n_sharing < 2 or is_sparse or not rule.most_spans:
             return None
         return counts_in_layouts(self.layout, self._sizes, rule, rows, cols, cuts)
+
+    def _of_one_head(self, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+        if not self.is_shared:
+            raise unselected_error(self)
+        return array.reshape(array.shape[-2:])
 
     def _touched(self, rows: range, cols: range) -> Booleans:
         """Return the entries of all blocks that share a pair with the rectangle."""

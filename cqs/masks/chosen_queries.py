@@ -10,6 +10,7 @@ from cqs.caching import lazy_property
 from cqs.errors import ShapeError
 from cqs.masks.mask import Mask
 from cqs.masks.spans import clipped
+from cqs.masks.unbound import check_within, unselected_error
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -48,6 +49,8 @@ class ChosenQueries(Mask):
 
     @property
     def _of_one_head(self) -> Booleans:
+        if not self.is_shared:
+            raise unselected_error(self)
         return self.are_chosen.reshape(self.are_chosen.shape[-1])
 
     def at(self, index: tuple[int, ...]) -> Mask:
@@ -72,6 +75,7 @@ class ChosenQueries(Mask):
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return `visible` for a rectangle. NumPy combines a broadcast column far more slowly than it repeats it."""
+        check_within("rows", rows, self.are_chosen.shape[-1])
         return self._of_one_head[rows.start : rows.stop, None].repeat(len(cols), axis=1)
 
     def edges(self, queries: Integers) -> Integers:
@@ -84,6 +88,7 @@ class ChosenQueries(Mask):
 
     def count(self, rows: range, cols: range) -> int:
         """Count the chosen queries."""
+        check_within("rows", rows, self.are_chosen.shape[-1])
         return int(np.count_nonzero(self.are_chosen[..., rows.start : rows.stop])) * len(cols)
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:

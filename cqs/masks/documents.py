@@ -1,7 +1,7 @@
 """Masks for packed sequences, in which tokens see only the tokens of their own document."""
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import Any, Self, cast
@@ -176,14 +176,14 @@ class Documents(Deferrable):
         """
         check_broadcast("lengths", self.lengths, batch)
         check_broadcast("key_lengths", self._keys, batch)
+        if self.key_lengths is None and _are_flags((queries for _, queries, _ in self._entries()), n_queries):
+            remedy = "for padding give `mask=numbers[..., None, None, :] == 1`, for two documents "
+            remedy += "`Documents.from_segments(numbers)`, and for such lengths also `key_lengths`"
+            raise ShapeError.of("lengths", "count the tokens of each document", "0 or 1 for each token", remedy)
         for where, queries, keys in self._entries():
             if self.key_lengths is None and _are_numbers(queries, n_queries):
                 got = f"{n_queries} numbers that ascend, for {n_queries} tokens{where}"
                 remedy = "if they say which document each token is of, give `Documents.from_segments(numbers)`"
-                raise ShapeError.of("lengths", "count the tokens of each document", got, remedy)
-            if self.key_lengths is None and _are_flags(queries, n_queries):
-                got = f"{n_queries} ones and zeros, for {n_queries} tokens{where}"
-                remedy = "if they mark padding, give booleans as the mask: `attention_mask[..., None, None, :] == 1`"
                 raise ShapeError.of("lengths", "count the tokens of each document", got, remedy)
             self._check_sum("lengths", queries, "queries", n_queries, where)
             self._check_sum("lengths" if self.key_lengths is None else "key_lengths", keys, "keys", n_keys, where)
@@ -328,9 +328,14 @@ def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:
     return is_ascending and (sum(lengths) != n_tokens or not any(lengths[:4]))
 
 
-def _are_flags(lengths: Sequence[int], n_tokens: int) -> bool:
-    """Whether these look like a padding mask rather than lengths."""
-    return len(lengths) == n_tokens >= _LEAST_FLAGS and set(lengths) == {0, 1}
+def _are_flags(entries: Iterable[Sequence[int]], n_tokens: int) -> bool:
+    """Whether the numbers of all batch entries look like a padding mask rather than lengths."""
+    numbers: set[int] = set()
+    for lengths in entries:
+        if len(lengths) != n_tokens:
+            return False
+        numbers.update(lengths)
+    return n_tokens >= _LEAST_FLAGS and numbers == {0, 1}
 
 
 def _readable(ids: Any) -> Any:
