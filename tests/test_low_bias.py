@@ -223,6 +223,7 @@ def test_far_tiles_are_put_off_and_then_left_out(bias: str, low_tiles: list[int]
 def test_keys_that_are_left_out_reach_no_buffer(name: str, low: float, is_copied: bool, monkeypatch) -> None:
     (dout, q, k, v), bias, mark = inputs("float64"), additive(np.arange(S)[None] < 200, low), 1.2345  # without AMX
     k[:, 800:], buffers, allocate = mark, [], workspace.aligned
+    k = np.repeat(k, 2, axis=1)[:, ::2]  # contiguous keys are read in place
     out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
 
     def noted(size: int, dtype: np.dtype) -> np.ndarray:
