@@ -4,7 +4,9 @@ import array_api_strict
 import numpy as np
 import pytest
 
+import cqs
 from cqs.kernels.weighted_sum import weighted_sum
+from cqs.testing import assert_exact
 
 
 @pytest.mark.parametrize("special", [[np.nan], [np.inf], [-np.inf], [np.inf, -np.inf, np.nan]], ids=str)
@@ -27,3 +29,12 @@ def test_rows_are_never_cut_beyond_the_last() -> None:
     assert (
         int(array_api_strict.sum(array_api_strict.astype(array_api_strict.isnan(found), array_api_strict.int64))) == 1
     )
+
+
+@pytest.mark.parametrize("kernel", ["blockwise", "reference"])
+@pytest.mark.parametrize("n_keys", [1024, 5000])
+def test_narrow_tensors_lose_no_digits_in_long_sums(n_keys: int, kernel: str) -> None:
+    torch = pytest.importorskip("torch")
+    for seed in range(6):
+        x = torch.asarray(np.random.default_rng(seed).standard_normal((1, n_keys, 8), np.float32))
+        assert_exact(cqs.attention(x[:, :512], x, x, kernel=kernel), x[:, :512], x, x)

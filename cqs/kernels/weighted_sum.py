@@ -5,15 +5,18 @@ In a plain matrix product, such a value makes NaN of all rows, since 0 times inf
 
 from collections.abc import Callable
 from math import isfinite
-from operator import matmul
 
 import numpy as np
 
-from cqs.backend.arrays import is_numpy
+from cqs.backend.arrays import is_numpy, is_tensor
 from cqs.kernels.tiny_weights import lifted_product
+from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, Floats, Namespace
 
 __all__ = ["are_finite", "sum_of_not_finite", "weighted_sum"]
+
+_NARROW = 16  # with fewer columns, PyTorch on processors of AMD adds all terms of a product one after the other
+_SHORT_SUM, _MOST_PARTS = 256, 16  # terms of a part; each part costs two operations
 
 
 def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable[[], Booleans]) -> Array:
@@ -21,7 +24,7 @@ def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable
 
     `visible` returns which rows see which keys, `(*, T, S)`. It is only called if a value is not finite.
     """
-    product: Callable[[Array, Array], Array] = lifted_product if is_numpy(xp) else matmul
+    product: Callable[[Array, Array], Array] = lifted_product if is_numpy(xp) else _product
     is_finite = xp.isfinite(values)
     if bool(xp.all(is_finite)):
         return product(weights, values)
@@ -34,6 +37,18 @@ def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable
     for start in range(0, n_rows, step):  # a few rows at a time, to save memory
         rows = slice(start, min(start + step, n_rows))
         total[..., rows, :] += sum_of_not_finite(xp, weights[..., rows, :], values, seen[..., rows, :])
+    return total
+
+
+def _product(weights: Array, values: Array) -> Array:
+    """Return `weights @ values`; for narrow tensors in parts, since one long sum would lose digits."""
+    n_keys, width = values.shape[-2:]
+    if width >= _NARROW or n_keys <= _SHORT_SUM or not is_tensor(values):
+        return weights @ values
+    first, *others = (slice(x.start, x.stop) for x in even_cuts(n_keys, max(_SHORT_SUM, -(-n_keys // _MOST_PARTS))))
+    total = weights[..., first] @ values[..., first, :]
+    for part in others:
+        total += weights[..., part] @ values[..., part, :]
     return total
 
 
