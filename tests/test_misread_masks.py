@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.errors import OptionError, ShapeError
+from cqs.errors import OptionError
 from cqs.functions.used_values import uses_compiled
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate, Random, Ranges
 from cqs.scores import ALiBi
@@ -169,19 +169,6 @@ def test_errors_say_what_to_write_for_the_habits_of_other_libraries() -> None:
         Documents.from_segments([[0, 1, 0]])
     with pytest.raises(cqs.CQSError, match="if entries share `q`, repeat it"):
         cqs.attention(QKV[0, 0], *QKV[1:])
-
-
-def test_a_padding_mask_is_not_taken_for_the_lengths_of_documents() -> None:
-    q, attention_mask = np.zeros((2, 1, 20, 4)), (np.arange(20) < [[20], [15]]).astype(int)
-    with pytest.raises(ShapeError, match="got 0 or 1 for each token; for padding give"):
-        cqs.attention(q, q, q, mask=cqs.masks.Documents(attention_mask))
-    _, lse = cqs.attention(q, q, q, mask=attention_mask[..., None, None, :] == 1, return_lse=True)  # the remedy
-    np.testing.assert_allclose(np.exp(lse[:, 0, 0]), [20, 15])
-
-
-def test_lengths_that_are_filled_with_zeros_may_have_an_entry_of_one_token() -> None:
-    lengths = np.pad([[5, 7], [1, 0]], ((0, 0), (0, 10)))
-    assert cqs.masks.Documents(lengths).bind((2,), 1, 12, 12).count(range(12), range(12)) == 25 + 49 + 1
 
 
 def test_a_plan_whose_mask_lacks_a_field_is_refused() -> None:

@@ -1,7 +1,7 @@
 """Masks for packed sequences, in which tokens see only the tokens of their own document."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import Any, Self, cast
@@ -21,8 +21,6 @@ from cqs.masks.unbound import unselected_error
 from cqs.types import Booleans, Integers
 
 __all__ = ["Documents"]
-
-_LEAST_FLAGS = 12  # fewer ones and zeros may well be the lengths of a small example
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +51,9 @@ class Documents(Deferrable):
 
     Tokens after the last document are padding. They see no keys and are not seen, so their output is 0 and their
     log-sum-exp is -inf. If the lengths add up to *more* tokens than there are, a `ShapeError` is raised.
+
+    The `attention_mask` of a tokenizer would be read as documents of one token or none. For padding, give booleans as
+    the mask: `attention_mask[:, None, None, :] == 1`.
 
     Examples
     --------
@@ -172,14 +173,10 @@ class Documents(Deferrable):
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Raise a `ShapeError` if documents do not fit the batch or have more tokens than there are.
 
-        Numbers that look like the documents of the tokens, bounds of documents or a padding mask are refused as well.
+        Numbers that look like the documents of the tokens, or like the bounds of documents, are refused as well.
         """
         check_broadcast("lengths", self.lengths, batch)
         check_broadcast("key_lengths", self._keys, batch)
-        if self.key_lengths is None and _are_flags((queries for _, queries, _ in self._entries()), n_queries):
-            remedy = "for padding give `mask=numbers[..., None, None, :] == 1`, for two documents "
-            remedy += "`Documents.from_segments(numbers)`, and for such lengths also `key_lengths`"
-            raise ShapeError.of("lengths", "count the tokens of each document", "0 or 1 for each token", remedy)
         for where, queries, keys in self._entries():
             if self.key_lengths is None and _are_numbers(queries, n_queries):
                 got = f"{n_queries} numbers that ascend, for {n_queries} tokens{where}"
@@ -326,16 +323,6 @@ def _are_numbers(lengths: Sequence[int], n_tokens: int) -> bool:
     """
     is_ascending = len(lengths) == n_tokens > 1 and list(lengths) == sorted(lengths)
     return is_ascending and (sum(lengths) != n_tokens or not any(lengths[:4]))
-
-
-def _are_flags(entries: Iterable[Sequence[int]], n_tokens: int) -> bool:
-    """Whether the numbers of all batch entries look like a padding mask rather than lengths."""
-    numbers: set[int] = set()
-    for lengths in entries:
-        if len(lengths) != n_tokens:
-            return False
-        numbers.update(lengths)
-    return n_tokens >= _LEAST_FLAGS and numbers == {0, 1}
 
 
 def _readable(ids: Any) -> Any:
