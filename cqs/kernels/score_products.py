@@ -2,8 +2,8 @@
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.kernels.region import Region
+from cqs.kernels.short_sums import product_in_parts
 from cqs.schedule.stacks import needs_short_sums
-from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace
 
 __all__ = ["score_products"]
@@ -19,8 +19,4 @@ def score_products(xp: Namespace, q: Array, k: Array, region: Region) -> Array:
     T, S, *_ = region.extent or (region.n_rows, region.n_columns)
     if is_numpy(xp) or is_cupy(xp) or q.shape[-1] <= _SHORT_SUM or not needs_short_sums(T, S):
         return q @ k.mT
-    first, *others = (slice(cut.start, cut.stop) for cut in even_cuts(q.shape[-1], _SHORT_SUM))
-    products = q[..., first] @ k[..., first].mT
-    for part in others:
-        products += q[..., part] @ k[..., part].mT
-    return products
+    return product_in_parts(q, k.mT, _SHORT_SUM)

@@ -9,14 +9,14 @@ from math import isfinite
 import numpy as np
 
 from cqs.backend.arrays import is_numpy, is_tensor
+from cqs.kernels.short_sums import product_in_parts
 from cqs.kernels.tiny_weights import lifted_product
-from cqs.schedule.task import even_cuts
 from cqs.types import Array, Booleans, Floats, Namespace
 
 __all__ = ["are_finite", "sum_of_not_finite", "weighted_sum"]
 
-_NARROW = 16  # with fewer columns, PyTorch on processors of AMD adds all terms of a product one after the other
-_SHORT_SUM, _MOST_PARTS = 256, 16  # terms of a part; each part costs two operations
+_NARROW = 16  # columns; on AMD Zen 3, long products of PyTorch lose digits with 4 or 8, but not with this many
+_SHORT_SUM, _MOST_PARTS = 256, 16  # terms of a part, unless that makes too many parts
 
 
 def weighted_sum(xp: Namespace, weights: Array, values: Array, visible: Callable[[], Booleans]) -> Array:
@@ -45,11 +45,7 @@ def _product(weights: Array, values: Array) -> Array:
     n_keys, width = values.shape[-2:]
     if width >= _NARROW or n_keys <= _SHORT_SUM or not is_tensor(values):
         return weights @ values
-    first, *others = (slice(x.start, x.stop) for x in even_cuts(n_keys, max(_SHORT_SUM, -(-n_keys // _MOST_PARTS))))
-    total = weights[..., first] @ values[..., first, :]
-    for part in others:
-        total += weights[..., part] @ values[..., part, :]
-    return total
+    return product_in_parts(weights, values, max(_SHORT_SUM, -(-n_keys // _MOST_PARTS)))
 
 
 def sum_of_not_finite(xp: Namespace, weights: Array, values: Array, visible: Array) -> Array:
