@@ -23,7 +23,7 @@ from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import padding_of
 from cqs.masks.reading import booleans_of, read_tensor
-from cqs.masks.unbound import check_within, unselected_error
+from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.storage import Storage, storage_of
 from cqs.types import Booleans, Integers
@@ -146,19 +146,13 @@ class Dense(Deferrable, EvaluatedMask):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the pairs. Only for an array without batch entries and heads."""
-        seen: Booleans = self._of_one_head[q_idx, k_idx]
+        seen: Booleans = of_one_head(self, self.array)[q_idx, k_idx]
         return seen
 
     def block(self, rows: range, cols: range) -> Booleans:
         """Return a view of the rectangle. Only for an array without batch entries and heads."""
         self._check(rows, cols)
-        return np.asarray(self._of_one_head[rows.start : rows.stop, cols.start : cols.stop])
-
-    @property
-    def _of_one_head(self) -> Booleans:
-        if not self.is_shared:
-            raise unselected_error(self)
-        return self.array.reshape(self.array.shape[-2:])
+        return np.asarray(of_one_head(self, self.array)[rows.start : rows.stop, cols.start : cols.stop])
 
     def _check(self, rows: range, cols: range) -> None:
         check_within("rows", rows, self.array.shape[-2])

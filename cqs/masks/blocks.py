@@ -20,7 +20,7 @@ from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.reading import booleans_of
 from cqs.masks.runs import gap_to_close, runs_around
 from cqs.masks.summed_layouts import counts_in_layouts
-from cqs.masks.unbound import check_within, unselected_error
+from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -155,7 +155,7 @@ class Blocks(Deferrable):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Look up the blocks of the pairs. Only for a layout without batch entries and heads."""
-        layout = self._of_one_head(self.layout)
+        layout = of_one_head(self, self.layout)
         if not layout.size:
             return np.zeros(np.broadcast_shapes(q_idx.shape, k_idx.shape), bool)
         blocks = np.minimum(k_idx // self._sizes[1], self.layout.shape[-1] - 1)  # `segments` may ask about the end
@@ -171,7 +171,7 @@ class Blocks(Deferrable):
         """Return `visible` for a rectangle. Only for a layout without batch entries and heads."""
         if not rows or not cols:
             return np.zeros((len(rows), len(cols)), bool)
-        touched = self._of_one_head(self._touched(rows, cols))
+        touched = of_one_head(self, self._touched(rows, cols))
         for part, size, axis in zip((cols, rows), self._sizes[::-1], (-1, -2), strict=True):
             block = np.arange(part.start, part.stop) // size
             touched = touched.take(block - part.start // size, axis)
@@ -180,7 +180,7 @@ class Blocks(Deferrable):
     def edges(self, queries: Integers) -> Integers:
         """Return the first keys of the blocks that are seen if the one before is not, and the other way round."""
         assert self.has_edges, "they were not looked for"
-        turns: npt.NDArray[np.int32] = self._of_one_head(self._turns)[queries // self._sizes[0]]
+        turns: npt.NDArray[np.int32] = of_one_head(self, self._turns)[queries // self._sizes[0]]
         return turns * np.int64(self._sizes[1])
 
     def segments_of_heads(
@@ -242,11 +242,6 @@ class Blocks(Deferrable):
         if n_sharing < 2 or is_sparse or not rule.most_spans:
             return None
         return counts_in_layouts(self.layout, self._sizes, rule, rows, cols, cuts)
-
-    def _of_one_head(self, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        if not self.is_shared:
-            raise unselected_error(self)
-        return array.reshape(array.shape[-2:])
 
     def _touched(self, rows: range, cols: range) -> Booleans:
         """Return the entries of all blocks that share a pair with the rectangle."""

@@ -10,7 +10,7 @@ from cqs.caching import lazy_property
 from cqs.errors import ShapeError
 from cqs.masks.mask import Mask
 from cqs.masks.spans import clipped
-from cqs.masks.unbound import check_within, unselected_error
+from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -49,9 +49,7 @@ class ChosenQueries(Mask):
 
     @property
     def _of_one_head(self) -> Booleans:
-        if not self.is_shared:
-            raise unselected_error(self)
-        return self.are_chosen.reshape(self.are_chosen.shape[-1])
+        return of_one_head(self, self.are_chosen)
 
     def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, as a view."""

@@ -17,7 +17,7 @@ from cqs.masks.mask import MOST_PAIRS, MOST_SEGMENTS, Coverage, Mask
 from cqs.masks.reading import read_array
 from cqs.masks.runs import gap_of_scattered, runs_around, union_of
 from cqs.masks.spans import clipped
-from cqs.masks.unbound import check_within, unselected_error
+from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -78,9 +78,7 @@ class KeyLists(Deferrable):
 
     @property
     def _of_one_head(self) -> Integers:
-        if not self.is_shared:
-            raise unselected_error(self)
-        return self.indices.reshape(self.indices.shape[-2:])
+        return of_one_head(self, self.indices)
 
     @property
     def arrays(self) -> tuple[Integers, ...]:

@@ -17,7 +17,7 @@ from cqs.masks.mask import Mask
 from cqs.masks.reading import read_array
 from cqs.masks.runs import MOST_GAP, gap_of_scattered, merged, union_of
 from cqs.masks.spans import clipped, pairs_of
-from cqs.masks.unbound import check_within, unselected_error
+from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.types import Booleans, Integers
 
@@ -95,9 +95,7 @@ class Ranges(Deferrable):
 
     @property
     def _of_one_head(self) -> list[Integers]:
-        if not self.is_shared:
-            raise unselected_error(self)
-        return [x.reshape(x.shape[-1:]) for x in self._bounds]
+        return [of_one_head(self, x) for x in self._bounds]
 
     @property
     def arrays(self) -> tuple[Integers, ...]:
