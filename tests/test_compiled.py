@@ -140,7 +140,7 @@ def test_a_bias_changes_only_the_rows_of_its_keys(n_keys: int) -> None:  # with 
 
 
 def test_logarithms_are_right_to_two_units_in_the_last_place() -> None:
-    x = np.concatenate([np.geomspace(1e-38, 1, 50_000), np.linspace(0, 1, 10_000)]).astype(np.float32)
+    x = np.concatenate([np.geomspace(1e-38, 1, 50_000), np.linspace(-0.3, 1, 13_000)]).astype(np.float32)
     x = np.resize(x, (-(-len(x) // LANES), LANES))
 
     @njit(void(int64, int64))
@@ -152,7 +152,7 @@ def test_logarithms_are_right_to_two_units_in_the_last_place() -> None:
     for array in (found, special):
         replace_all(array.ctypes.data, len(array))
     expected = np.log1p(x.astype(np.float64))
-    assert (np.abs(found - expected) / np.spacing(expected.astype(np.float32))).max() <= 2
+    assert (np.abs(found - expected) / np.spacing(np.abs(expected).astype(np.float32))).max() <= 2
     assert np.isnan(special).all()
 
 

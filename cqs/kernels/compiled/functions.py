@@ -3,12 +3,16 @@
 from llvmlite import ir
 from numba.core import cgutils
 from numba.extending import intrinsic
+from numba.types import UniTuple
 
 from .decorators import of_vectors
 from .number import IS_DOUBLE, LIMITS, as_real
 from .vectors import HAS_FMA, HAS_SCALING, INTEGERS, LANES, VECTOR, VECTOR_TYPE, all_less, spread, where_less
 
-__all__ = ["LIFT", "UNDERFLOW", "exp", "lifted_exp", "log1p", "tanh", "tanh_and_slope", "two_sum", "weight_of"]
+__all__ = [
+    "LIFT", "UNDERFLOW", "exp", "lifted_exp", "log1p", "log_of_lifted", "tanh", "tanh_and_slope", "two_sum",
+    "weight_of",
+]  # fmt: skip
 
 LIFT = 64 if IS_DOUBLE else 32  # weights are scaled by 2^LIFT, so that the smallest keep their digits
 _DIGITS = LIMITS.nmant  # bits of a number after the first
@@ -184,10 +188,32 @@ _atanh = _polynomial(
 
 @of_vectors
 def log1p(x):
-    """Return log(1 + x) for x in [0, 1], with an error of at most 2 ulp; NaN for NaN."""
+    """Return log(1 + x) for x in [-0.3, 1], with an error of at most 2 ulp; NaN for NaN."""
     s = x / (x + spread(as_real(2)))  # log(1 + x) = 2 atanh(s)
     square = s * s
     return (s + s) + (s + s) * (square * _atanh(square))
+
+
+@intrinsic
+def _fraction_and_exponent(typing, x):
+    """Return m between sqrt(1/2) and sqrt(2), and the integer n, such that x = m 2^n. x is positive and normal."""
+
+    def generate(context, builder, signature, args):
+        bits, shift = builder.bitcast(args[0], INTEGERS), ir.Constant(INTEGERS, [_DIGITS] * LANES)
+        least = builder.bitcast(ir.Constant(VECTOR, [0.5**0.5] * LANES), INTEGERS)
+        n = builder.ashr(builder.sub(bits, least), shift)
+        parts = builder.bitcast(builder.sub(bits, builder.shl(n, shift)), VECTOR), builder.sitofp(n, VECTOR)
+        return context.make_tuple(builder, signature.return_type, parts)
+
+    return UniTuple(VECTOR_TYPE, 2)(VECTOR_TYPE), generate
+
+
+@of_vectors
+def log_of_lifted(x):
+    """Return log(x / 2^LIFT) as a sum of two numbers, with an error below half an ulp of 1; NaN unless x is finite."""
+    fraction, exponent = _fraction_and_exponent(x)
+    n = exponent - spread(as_real(LIFT))
+    return n * spread(_LN2_HIGH), log1p(fraction - spread(as_real(1))) + (n * spread(_LN2_LOW) + (x - x))
 
 
 _SMALL = as_real(0.65)

@@ -1,24 +1,23 @@
 """The end of the forward pass for a panel: its sums become outputs and log-sum-exps."""
 
 import numpy as np
-from numba import boolean, float64, int64
+from numba import boolean, int64, void
 from numba.extending import register_jitable
-from numba.types import UniTuple
 
-from .decorators import compiled, linked
+from .decorators import compiled, linked, of_vectors
 from .dots import is_of_few
 from .exact_products import product_minus
-from .functions import LIFT
+from .functions import log_of_lifted, two_sum
 from .micro_panels import locate_lane
-from .number import IS_DOUBLE, ITEM, LIMITS, REAL, ROUNDED, as_real
+from .number import ITEM, LIMITS, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE
 from .reading import ROW, read, transpose_all, write
-from .vectors import LANES, all_less, any_less, largest_of, load, spread, store
+from .vectors import LANES, VECTOR_BYTES, all_less, any_less, larger, load, rounded_product, spread, store, where_less
 
 __all__ = ["are_finite", "are_valid", "write_rows"]
 
 _ZERO, _ONE, _NOTHING = as_real(0), as_real(1), as_real(-np.inf)
-_LN2, _LOWER = 0.6931471805599453, 2.0**-LIFT
+_ROUNDED, _LEAST = as_real(ROUNDED), LIMITS.smallest_normal
 _TINY = 2.0 ** (LIMITS.minexp + LIMITS.nmant + 7)  # the bound between small and large results
 _TO_ONE = as_real(1 / _TINY)
 _NOT_FINITE, _SMALL, _LARGE = 1, 2, 4  # flags of results
@@ -52,27 +51,31 @@ def _rows_of_sums(panel, sums, rows):
     return rows
 
 
-@compiled(UniTuple(REAL, 2)(REAL, REAL, float64))
-def _log_sum(top, scale, total):
-    """Return a log-sum-exp and its rounding error, given the largest product, its factor, and the sum of weights.
+@of_vectors
+def _if_finite(x, this, that):
+    return where_less(x - x, spread(_ONE), this, that)  # inf - inf is NaN
+
+
+@compiled(void(int64, int64, REAL))
+def _log_sums(tops, totals, scale):
+    """Replace a vector of largest products by log-sum-exps, and the sums of weights by the rounding errors of those.
 
     The largest score must be the very one of `weigh_by_lse`, or the weights there would not sum to 1. So it is exact,
     unless it is so large that numbers are 2 apart, 2^24 in float32. Then it is rounded, as in the plain formula, since
     its rounding error would leave no digits for the logarithm of the sum.
     """
-    score, beyond = np.float64(top * scale), 0.0
-    if abs(score) < ROUNDED:
-        beyond = largest_of(product_minus(spread(top), spread(scale), spread(top * scale)))
-    logarithm, lost = (np.log2(total) - LIFT) * _LN2, 0.0
-    if IS_DOUBLE:  # it has a rounding error, too, which is found by exponentiating it again
-        total = total * _LOWER
-        logarithm = np.log(total)
-        root = np.exp(logarithm / -2)
-        lost = total * root * root - 1
-    lse = as_real(score + (logarithm + beyond))
-    added = lse - score
-    rest = as_real((score - (lse - added)) + (logarithm - added) + beyond + lost)
-    return lse, rest if np.isfinite(lse) else _ZERO
+    top, total, factor, zero = load(tops), load(totals), spread(scale), spread(_ZERO)
+    score = rounded_product(top, factor)
+    beyond = where_less(larger(score, zero - score), spread(_ROUNDED), product_minus(top, factor, score), zero)
+    large, small = log_of_lifted(total)
+    lse, rest = two_sum(score, large)
+    for term in (beyond, small):
+        lse, lost = two_sum(lse, term)
+        rest = rest + lost
+    lse, rest = two_sum(lse, rest)
+    lse = where_less(total, spread(_LEAST), spread(_NOTHING), _if_finite(score, lse, score + small))
+    store(lse, tops)
+    store(_if_finite(lse, rest, zero), totals)
 
 
 @register_jitable
@@ -88,22 +91,35 @@ def _is_query_nan(panel, j):
     return is_nan
 
 
+@register_jitable
+def _write_lanes(panel, numbers, head, first_row, target):
+    """Write a number of each lane to its head and row of an array."""
+    r, i = divmod(panel.lane, panel.n_rows)
+    for j in range(panel.n_lanes):
+        target[head + r, first_row + i] = read(numbers + j * ITEM, _ZERO)
+        r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
+
+
 @linked(int64(PANEL_TYPE, boolean, int64, int64, int64, REAL, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))
 def write_rows(panel, is_kept, rows, head, first_row, scale, out, lse, rest):
-    """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key."""
+    """Write the results of a panel's lanes. Return the flags of `_divide` for the lanes that see any key.
+
+    The maxima and sums of the panel are overwritten.
+    """
     flags, width, sums = 0, out.shape[2], panel.kept if is_kept else panel.sums
     totals, sums = sums + panel.width * ROW, _rows_of_sums(panel, sums, rows)
     r, i = divmod(panel.lane, panel.n_rows)
     for j in range(panel.n_lanes):
-        top, total = read(panel.tops + j * ITEM, _ZERO), read(totals + j * ITEM, _ZERO)
-        h, row = head + r, first_row + i
-        place = out.ctypes.data + (h * out.shape[1] + row) * width * ITEM
+        total, place = read(totals + j * ITEM, _ZERO), ((head + r) * out.shape[1] + first_row + i) * width * ITEM
         counts = total != 0  # 0 if it sees no key, or a bias of -inf hides all; then only NaN is reported
-        row_flags = _divide(sums + j * panel.width * ITEM, place, width, total if counts else _ONE)
+        row_flags = _divide(sums + j * panel.width * ITEM, out.ctypes.data + place, width, total if counts else _ONE)
         if not (np.isnan(total) and _is_query_nan(panel, j)):  # else NaN is the right result
             flags |= row_flags if counts else row_flags & _NOT_FINITE
-        lse[h, row], rest[h, row] = _log_sum(top, scale, total) if counts else (_NOTHING, _ZERO)
         r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
+    for offset in range(0, panel.n_lanes * ITEM, VECTOR_BYTES):
+        _log_sums(panel.tops + offset, totals + offset, scale)
+    _write_lanes(panel, panel.tops, head, first_row, lse)
+    _write_lanes(panel, totals, head, first_row, rest)
     return flags
 
 
