@@ -1,6 +1,7 @@
 """Regions and blocks: what a kernel hides and which blocks it visits, compared pair by pair."""
 
-from itertools import pairwise
+from dataclasses import replace
+from itertools import pairwise, product
 
 import array_api_strict
 import numpy as np
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, even_cuts, in_chunks, row_blocks
-from cqs.masks import Causal, Coverage, Dense, NoMask
+from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Sinks, SlidingWindow
 
 
 @st.composite
@@ -223,3 +224,11 @@ def test_in_chunks_finds_every_column_in_its_array(sizes: list[int], data: st.Da
     found = in_chunks(pieces, sizes)
     assert [(number, i) for number, part in found for i in part] == [places[c] for piece in pieces for c in piece]
     assert all(part for _, part in found)
+
+
+@given(region=regions(), mask=st.sampled_from([SlidingWindow(400, 400), ~SlidingWindow(3, 3), Sinks(9) | ~Causal()]))
+def test_keys_between_its_runs_do_not_make_a_region_masked(region: Region, mask: Mask) -> None:
+    region = replace(region, mask=mask)
+    pairs = product(enumerate(region.queries), enumerate(region.keys))
+    owned = [mask.block(queries, keys) for (i, queries), (j, keys) in pairs if (i, j) not in region.foreign]
+    assert region.is_masked == (not all(map(np.all, owned)))

@@ -1,7 +1,7 @@
 """The tokens of a kernel call's rows and columns, which the kernel numbers from 0."""
 
 import itertools
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -9,6 +9,7 @@ from itertools import accumulate
 import numpy as np
 
 from cqs.caching import lazy_property
+from cqs.masks.runs import hull_of
 from cqs.types import Integers
 
 __all__ = ["Axes"]
@@ -34,7 +35,7 @@ class Axes:
     @property
     def key_hull(self) -> range:
         """The tokens from the first key to the last."""
-        return range(min((x.start for x in self.keys), default=0), max((x.stop for x in self.keys), default=0))
+        return hull_of(self.keys)
 
     def is_within(self, n_queries: int, n_keys: int) -> bool:
         """Whether sequences of these lengths have all of its tokens."""
@@ -53,6 +54,11 @@ class Axes:
     def runs_of(self, rows: Integers) -> Integers:
         """Return the index of the run that each row belongs to."""
         return np.searchsorted(self._query_ends, rows, side="right")
+
+    def runs_met(self, rows: range) -> range:
+        """Return the indices of the runs of queries from that of the first row to that of the last."""
+        ends = self._query_ends
+        return range(bisect_right(ends, rows.start), min(bisect_left(ends, rows.stop) + 1, len(ends)) if rows else 0)
 
     def keys_of(self, pieces: Sequence[range]) -> tuple[Integers, Integers]:
         """Return the token number of each column of a block, and the index of its run."""

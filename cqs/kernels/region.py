@@ -27,7 +27,7 @@ from cqs.kernels.hidden import (
 )
 from cqs.masks import Coverage, Mask, NoMask
 from cqs.masks.of_keys import split_off_keys
-from cqs.masks.runs import MOST_GAP, merged
+from cqs.masks.runs import MOST_GAP, hull_of, merged
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle
 from cqs.scores import Scores
@@ -136,14 +136,14 @@ class Region(Axes):
 
     def hides_from(self, rows: range) -> bool:
         """Whether the mask hides anything that is not foreign from the runs that these rows belong to."""
-        return any(self._is_run_masked(i) for i, _, _ in self._of_rows(rows))
+        return any(map(self._is_run_masked, self.runs_met(rows)))
 
     def is_all_seen(self, rows: range) -> bool:
         """Whether all of these rows are known to see the same columns.
 
         False wherever the mask hides anything from their runs.
         """
-        runs = [i for i, _, _ in self._of_rows(rows)]
+        runs = self.runs_met(rows)
         is_alike = len(runs) == 1 or self.foreign.isdisjoint(itertools.product(runs, range(len(self.keys))))
         return is_alike and not self.hides_from(rows)
 
@@ -331,9 +331,10 @@ class Region(Axes):
         if self.mask.hides_nothing:
             return False
         if i not in (is_masked := self._caches.is_masked):
-            owned_keys = (keys for j, keys in enumerate(self.keys) if (i, j) not in self.foreign)
-            is_full = all(self.mask.classify(self.queries[i], keys) is Coverage.FULL for keys in owned_keys)
-            is_masked[i] = not is_full
+            owned = [keys for j, keys in enumerate(self.keys) if (i, j) not in self.foreign]
+            if self.mask.has_spans and owned:  # a query that sees two keys then sees all between them
+                owned = [hull_of(owned)]
+            is_masked[i] = any(self.mask.classify(self.queries[i], keys) is not Coverage.FULL for keys in owned)
         return is_masked[i]
 
     def _coverage(self, i: int, queries: range, keys: range) -> Coverage:

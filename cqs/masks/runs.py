@@ -7,7 +7,10 @@ import numpy as np
 
 from cqs.types import Booleans, Integers
 
-__all__ = ["MOST_GAP", "at_most", "gap_of_scattered", "gap_to_close", "in_both", "merged", "runs_around", "union_of"]
+__all__ = [
+    "MOST_GAP", "at_most", "gap_of_scattered", "gap_to_close", "hull_of", "in_both", "merged", "runs_around",
+    "union_of",
+]  # fmt: skip
 
 MOST_GAP = 64  # keys; to compute or evaluate so few in vain takes less time than another call
 _FEW_PAIRS = 1024  # the same in pairs, for few rows
@@ -28,6 +31,11 @@ def merged(parts: list[range], most_gap: int = 0) -> tuple[range, ...]:
         else:
             union.append(part)
     return tuple(union)
+
+
+def hull_of(parts: Sequence[range]) -> range:
+    """Return the range from the first start to the last stop."""
+    return range(min([part.start for part in parts], default=0), max([part.stop for part in parts], default=0))
 
 
 def at_most(n_runs: int, parts: Iterable[range], most_gap: int) -> tuple[range, ...]:

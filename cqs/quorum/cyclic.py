@@ -100,8 +100,8 @@ class CyclicQuorumSet:
 
     def quorum(self, i: int) -> tuple[int, ...]:
         """Return the groups that worker i holds: D + i modulo W, in increasing order."""
-        W = self.modulus
-        return tuple(sorted((a + self._worker(i)) % W for a in self.base))
+        W, i = self.modulus, self._worker(i)
+        return tuple(sorted([(a + i) % W for a in self.base]))
 
     def holders(self, g: int, h: int) -> tuple[int, ...]:
         """Return the workers that hold both groups g and h, at least one, in increasing order. O(m)."""

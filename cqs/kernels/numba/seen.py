@@ -89,9 +89,11 @@ class BlockTables:
 
         A block that sees too much for one table is yielded as its range of rows; `steps` returns its tables.
         """
+        fit_together = sum(map(len, blocks)) <= self._most_rows  # one table is faster than several
         may_be_whole = self.region.mask.has_edges and self._are_runs_chunks
+        may_be_whole = may_be_whole and not (fit_together and any(map(self.region.hides_from, blocks)))
         runs = whole_runs(self.region, blocks, self.most_keys) if may_be_whole else [None] * len(blocks)
-        if None in runs and sum(map(len, blocks)) <= self._most_rows:  # one table is faster than several
+        if None in runs and fit_together:
             yield from self._by_rows(blocks)
             return
         for is_masked, pairs in groupby(zip(blocks, runs, strict=True), lambda pair: pair[1] is None):

@@ -1,8 +1,6 @@
 """Tables of blocks whose rows see whole runs of keys, as in most tiles. They need no data about single rows."""
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from itertools import accumulate
 
 import numpy as np
 
@@ -17,13 +15,12 @@ Runs = tuple[int, ...]  # indices of runs of keys
 
 def whole_runs(region: Region, blocks: Sequence[range], most_keys: int) -> list[Runs | None]:
     """Return the runs of keys that each block sees; None unless its rows see all of them, at most `most_keys` keys."""
-    ends = list(accumulate(map(len, region.queries)))
-    places = [(bisect_right(ends, rows.start), bisect_left(ends, rows.stop)) for rows in blocks]  # runs of queries
-    answers: dict[tuple[int, int], Runs | None] = {}
-    for (i, last), rows in dict(zip(places, blocks, strict=True)).items():  # one block answers for all of its runs
-        runs = tuple(j for j, keys in enumerate(region.keys) if keys and (i, j) not in region.foreign)
-        is_whole = region.is_all_seen(rows) and sum(len(region.keys[j]) for j in runs) <= most_keys
-        answers[i, last] = runs if is_whole else None
+    places = list(map(region.runs_met, blocks))
+    answers: dict[range, Runs | None] = {}
+    for place, rows in dict(zip(places, blocks, strict=True)).items():  # one block answers for all of its runs
+        runs = tuple([j for j, keys in enumerate(region.keys) if keys and (place.start, j) not in region.foreign])
+        is_whole = region.is_all_seen(rows) and sum([len(region.keys[j]) for j in runs]) <= most_keys
+        answers[place] = runs if is_whole else None
     return [answers[place] for place in places]
 
 
