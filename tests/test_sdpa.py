@@ -189,6 +189,8 @@ def test_it_is_exported_for_any_batch_if_the_queries_have_none() -> None:
         ({"attn_mask": torch.ones(5, 5, dtype=torch.int64)}, DTypeError, "`attn_mask` must be booleans, or numbers"),
         ({"attn_mask": torch.ones(2, 5, 5)}, ShapeError, r"`attn_mask` must broadcast .* \(4, 5, 5\), got shape \(2,"),
         ({"attn_mask": torch.ones(1, 4, 5, 5) > 0}, ShapeError, "`attn_mask` must broadcast"),
+        ({"attn_mask": torch.ones(5, 5) > 0, "is_causal": "no"}, OptionError, "`is_causal` must be True or False"),
+        ({"key": X[:1].expand(3, 5, 8), "value": X[:1].expand(3, 5, 8), "enable_gqa": True}, ShapeError, "the 3 heads"),
         ({"softcap": 5.0}, UnknownOptionError, "`softcap` must be an option of `scaled_dot_product_attention`"),
     ],
 )
@@ -201,7 +203,42 @@ def test_an_expanded_mask_beside_is_causal_is_not_written_out() -> None:
     x, mask = numbers(4, 5, 8), torch.tensor([True, False, True, True, False]).expand(4, 5, 5)
     with patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
         torch.testing.assert_close(ours(x, x, x, mask, is_causal=True), theirs(x, x, x, mask.tril()))
-    assert attention.call_args.kwargs["bias"].stride() == (0, 0, 1)
+    assert [x.strides for x in attention.call_args.kwargs["mask"].arrays] == [(0, 0, 1)]
+
+
+def test_padding_beside_is_causal_may_hold_anything_and_may_change_before_the_backward_pass() -> None:
+    q, k, seen = numbers(2, 5, 4), numbers(2, 5, 4), torch.arange(5) < 3
+    due = with_gradients(theirs(q, k, k, seen.expand(5, 5).tril()), [q, k])
+    spoilt = k.masked_fill(~seen[:, None], torch.nan)
+    out = ours(q, spoilt, spoilt, seen, is_causal=True)
+    seen.fill_(True)
+    torch.testing.assert_close(with_gradients(out, [q, k]), due)
+
+
+def test_masks_beside_is_causal_are_mapped_over() -> None:
+    x, masks = numbers(2, 5, 4), (numbers(3, 5, 5) > 0) | torch.eye(5, dtype=torch.bool)
+    got = torch.vmap(lambda mask: ours(x, x, x, mask, is_causal=True))(masks)
+    torch.testing.assert_close(got, torch.stack([theirs(x, x, x, mask.tril()) for mask in masks]))
+
+
+@pytest.mark.parametrize(
+    ("n_heads", "is_trained", "n_read"), [((1, 1), False, 1), ((1, 3), False, 3), ((3, 1), False, 3), ((1, 1), True, 3)]
+)
+def test_an_expanded_head_is_read_once_in_inference(n_heads: tuple[int, int], is_trained: bool, n_read: int) -> None:
+    q, bias, (k, v) = numbers(2, 6, 5, 4), numbers(6, 5, 7), (numbers(2, n, 7, 4).expand(2, 3, 7, 4) for n in n_heads)
+    watched = patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention)
+    with torch.set_grad_enabled(is_trained), watched as attention:
+        outs = [f(q, k, v, bias, enable_gqa=True) for f in (ours, theirs)]
+    assert attention.call_args.args[1].shape[1] == n_read
+    torch.testing.assert_close(*(with_gradients(out, [k, v]) if is_trained else out for out in outs))
+
+
+def test_a_trace_of_an_expanded_head_serves_other_heads() -> None:
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    q, k = torch.randn(2, 3, 5, 4)
+    traced = make_fx(lambda q, k: ours(q, k, k))(q, k[:1].expand(3, 5, 4))
+    torch.testing.assert_close(traced(q, k), theirs(q, k, k))
 
 
 def test_a_bias_that_was_cached_during_validation_serves_in_training() -> None:
