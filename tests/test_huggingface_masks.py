@@ -355,3 +355,12 @@ def test_padding_of_another_shape_is_refused_by_its_name(shape: tuple[int, ...])
     padding[..., -1] = False
     with pytest.raises(ShapeError, match=r"`attention_mask` must be \(B, S\) with B = 3, got shape"):
         mask_of(batch_size=3, q_length=6, kv_length=6, mask_function=function, attention_mask=padding)
+
+
+def test_padding_of_several_texts_is_refused_by_a_layer_that_has_one() -> None:
+    padding, function = torch.ones(3, 6, dtype=torch.bool).tril(3), transformers.masking_utils.causal_mask_function
+    mask = mask_of(batch_size=1, q_length=6, kv_length=6, mask_function=function, attention_mask=padding)
+    attend, x = transformers.AttentionInterface()["cqs"], torch.zeros(3, 2, 6, 4)
+    assert attend(torch.nn.Module(), x[:1], x, x, mask)[0].shape == (3, 6, 2, 4)
+    with pytest.raises(ShapeError, match=r"`attention_mask` must be \(B, S\) with B = 1, got 3 rows"):
+        attend(torch.nn.Module(), x[:1], x[:1], x[:1], mask)

@@ -8,6 +8,7 @@ from typing import Any, cast
 import numpy as np
 
 from cqs.backend.arrays import may_have_derivative
+from cqs.broadcasting import broadcasts
 from cqs.errors import ShapeError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
@@ -15,7 +16,7 @@ from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
-__all__ = ["carried", "mask_of", "without_blind_rows"]
+__all__ = ["carried", "check_texts", "mask_of", "without_blind_rows"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
@@ -124,8 +125,18 @@ def _check_padding(attention_mask: Array, batch_size: int) -> None:
     shape = tuple(attention_mask.shape)
     fits = len(shape) == 2 and (batch_size == 1 or shape[0] in (1, batch_size))
     if not fits and (len(shape) < 2 or not attention_mask.all()):
-        remedy = "give that of the tokenizer for this batch, or (B, 1, T, S) for pairs of tokens"
-        raise ShapeError.of("attention_mask", f"be (B, S) with B = {batch_size}", f"shape {shape}", remedy)
+        raise _padding_error(batch_size, f"shape {shape}")
+
+
+def check_texts(mask: Mask | Array | None, batch_size: int) -> None:
+    """Raise a `ShapeError` if a rule is for other texts than a layer has. Only the layer knows if it broadcasts one."""
+    if isinstance(mask, Mask) and not broadcasts(mask.lead[:-1], (batch_size,)):
+        raise _padding_error(batch_size, f"{mask.lead[0]} rows")
+
+
+def _padding_error(batch_size: int, got: str) -> ShapeError:
+    remedy = "give that of the tokenizer for this batch, or (B, 1, T, S) for pairs of tokens"
+    return ShapeError.of("attention_mask", f"be (B, S) with B = {batch_size}", got, remedy)
 
 
 def _transformers_mask(name: str, queries: range, keys: range, **arguments: Any) -> Array:
