@@ -355,3 +355,12 @@ def test_the_gradient_of_transposed_sinks_has_the_strides_that_inductor_is_told(
 def test_a_compiled_function_may_work_on_a_job(job: Path) -> None:
     n_missing = torch.compile(lambda x: cqs.work(x, x, x, workers=3, job=job, tasks=[0]), backend="eager")
     assert n_missing(torch.ones(2, 30, 8)) == 2
+
+
+def test_slopes_in_a_tensor_are_read_between_graphs_without_warnings() -> None:
+    def layer(x: Any, slopes: Any) -> Any:
+        return cqs.autograd.attention(x, x, x, bias=ALiBi(slopes))
+
+    x, compiled = torch.randn(2, 9, 4), torch.compile(layer, backend="eager")
+    for slopes in torch.tensor([[0.5, 0.25], [0.1, 2.0]]):
+        assert torch.equal(compiled(x, slopes), layer(x, slopes))

@@ -13,6 +13,7 @@ from cqs.backend.arrays import is_of_jax, may_have_derivative, namespace_of
 from cqs.broadcasting import broadcasts
 from cqs.checks import as_index, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.graphs import is_in_graph, untraced
 from cqs.masks.conversion import is_causal_bias
 from cqs.masks.entries import Entries, entries
 from cqs.pickling import reduce_compactly
@@ -31,7 +32,8 @@ class ALiBi:
     Parameters
     ----------
     slopes : sequence of float
-        One slope for each query head; `ALiBi.standard(H)` gives those of the paper.
+        One slope for each query head; `ALiBi.standard(H)` gives those of the paper. Reading a tensor breaks the graph
+        of `torch.compile`: make the bias outside of it, or give a list.
     offset : int, or nested sequence or array of int
         Position of the first query relative to the first key, as in `cqs.masks.Causal`: S - T if the queries are the
         last T of S tokens. For caches of different lengths, give numbers that broadcast to `*B`.
@@ -58,23 +60,8 @@ class ALiBi:
     offset: Entries = 0
 
     def __post_init__(self) -> None:
-        slopes: Iterable[Any] = self.slopes
-        if any(map(may_have_derivative, slopes if isinstance(slopes, (list, tuple)) else [slopes])):
-            remedy = "give `Relative(-slopes[:, None] * abs(distances))`, see `cqs.scores.Relative`"
-            got = "a tensor that requires one, or is transformed"
-            raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
-        try:
-            if isinstance(slopes, (str, Mapping, Set)) or hasattr(slopes, "columns"):  # whose names it would yield
-                raise TypeError
-            # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
-            is_array = not isinstance(slopes, (list, tuple)) and is_of_jax(slopes)
-            numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
-        except (TypeError, ValueError):
-            remedy = "see ALiBi.standard; inside `jax.jit`, make them by NumPy"
-            raise OptionError.of("slopes", "be numbers, one for each head", repr(slopes), remedy) from None
-        if not all(abs(number) < math.inf for number in numbers):
-            raise OptionError.of("slopes", "be finite", repr(numbers), "see ALiBi.standard")
-        object.__setattr__(self, "slopes", numbers)
+        read = _slopes_outside_graphs if is_in_graph(self.slopes) else _checked_slopes
+        object.__setattr__(self, "slopes", read(self.slopes))
         object.__setattr__(self, "offset", entries("offset", self.offset, _checked_offset))
 
     @property
@@ -98,6 +85,28 @@ class ALiBi:
         slopes = [2 ** (-8 * (i + 1) / lower) for i in range(lower)]
         between = [2 ** (-4 * (i + 1) / lower) for i in range(0, 2 * lower, 2)]
         return cls((*slopes, *between[: n_heads - lower]), offset)
+
+
+def _checked_slopes(slopes: Iterable[Any]) -> tuple[float, ...]:
+    if any(map(may_have_derivative, slopes if isinstance(slopes, (list, tuple)) else [slopes])):
+        remedy = "give `Relative(-slopes[:, None] * abs(distances))`, see `cqs.scores.Relative`"
+        got = "a tensor that requires one, or is transformed"
+        raise OptionError.of("slopes", "be numbers, which have no gradient", got, remedy)
+    try:
+        if isinstance(slopes, (str, Mapping, Set)) or hasattr(slopes, "columns"):  # whose names it would yield
+            raise TypeError
+        # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
+        is_array = not isinstance(slopes, (list, tuple)) and is_of_jax(slopes)
+        numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
+    except (TypeError, ValueError):
+        remedy = "see ALiBi.standard; inside `jax.jit`, make them by NumPy"
+        raise OptionError.of("slopes", "be numbers, one for each head", repr(slopes), remedy) from None
+    if not all(abs(number) < math.inf for number in numbers):
+        raise OptionError.of("slopes", "be finite", repr(numbers), "see ALiBi.standard")
+    return numbers
+
+
+_slopes_outside_graphs = untraced(_checked_slopes)
 
 
 def _checked_offset(name: str, value: object) -> int:
