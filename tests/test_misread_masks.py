@@ -177,3 +177,11 @@ def test_a_plan_whose_mask_lacks_a_field_is_refused() -> None:
     del values["problem"]["mask"]["left"]["offset"]
     with pytest.raises(OptionError, match="all fields of `Causal`, got no `offset`"):
         cqs.Plan.from_json(json.dumps(values))
+
+
+@pytest.mark.parametrize(("part", "name"), [("setting", "memory"), ("grain", "block_bytes"), ("problem", "scale")])
+def test_no_other_field_of_a_plan_gets_its_default(part: str, name: str) -> None:
+    values = json.loads(cqs.plan(*[(1, 20, 4)] * 3, memory="64 MiB").to_json())
+    del values[part][name]
+    with pytest.raises(OptionError, match=name):
+        cqs.Plan.from_json(json.dumps(values))
