@@ -1,13 +1,16 @@
 """Locks are not left held by the exception of a signal handler, and threads work beside gevent."""
 
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 from systems import needs_unix
 
+import cqs
 from cqs.locks import new_lock
 
 SIGNALS = """
@@ -67,3 +70,10 @@ def test_an_interrupt_right_after_acquiring_leaves_no_lock_held() -> None:
 def test_gevent_may_replace_threads_before_or_after_the_import(first: str, second: str) -> None:
     pytest.importorskip("gevent")
     subprocess.run([sys.executable, "-c", GREEN.format(first=first, second=second)], timeout=100, check=True)
+
+
+def test_locks_for_with_blocks_come_from_new_lock() -> None:
+    """Other locks are signals between threads, which `with` never holds; and the one for imports."""
+    root = Path(cqs.__file__).parent
+    makers = {x.relative_to(root).as_posix() for x in root.rglob("*.py") if re.search(rb"\bR?Lock\(\)", x.read_bytes())}
+    assert makers == {"locks.py", "__init__.py", "backend/pool.py", "backend/threads.py", "backward/units.py"}
