@@ -42,6 +42,7 @@ CASES = [
     *(Case(8, 2048, 2048, D, dtype=dtype, way="backward") for dtype in ("float32", "float64") for D in (64, 128)),
     *(Case(32, T, 8192, 128, dtype=dtype) for dtype in ("float32", "float16") for T in (1, 16)),
     *(Case(8, 2048, 2048, 64, W, way="causal") for W in (1, 57, 133)),  # 133 tasks are too many to be cached
+    *(Case(1, 16384, 16384, 64, 57, way=way) for way in ("forward", "causal")),
     Case(768, 128, 128, 64),
     Case(512, 32, 32, 64),
     Case(32, 1, 8192, 128, way="expanded"),
