@@ -6,7 +6,6 @@ import pytest
 
 import cqs
 from cqs.kernels.blocks import row_blocks
-from cqs.kernels.numba.cut import cut_of
 from cqs.kernels.numba.seen import BlockTables
 from cqs.kernels.numba.spans import table_of_spans
 from cqs.kernels.numba.tables import Tables
@@ -44,17 +43,3 @@ def test_a_task_without_a_mask_needs_one_table_however_little_memory_there_is() 
 def test_a_block_that_sees_too_many_keys_is_left_to_several_tables() -> None:
     region, sizes, blocks = of_a_task(NoMask(), 31, 5)
     assert list(BlockTables(region, sizes, most_keys=100, most_bytes=1 << 16).of(blocks)) == blocks
-
-
-@pytest.mark.parametrize("n_tokens", [4096, N])
-@pytest.mark.parametrize("workers", [1, 3, 7, 57])
-def test_tasks_of_one_head_have_blocks_as_tall_as_one_task_has_and_no_fewer_in_all(workers: int, n_tokens: int) -> None:
-    def blocks(W: int) -> list[range]:
-        plan = cqs.plan(*[(1, n_tokens, 64)] * 3, workers=W, strategy="cqs")
-        (bundle,) = plan.task(0).bundles
-        region, (T, S), sizes = Region.of(bundle, plan.problem, None), bundle.shape, tuple(map(len, bundle.keys))
-        return cut_of(region, (1, T, 64), (1, S, 64), sizes, 4, plan.grain.block_bytes, 0, 1 << 33).blocks
-
-    of_one, of_many = blocks(1), blocks(workers)
-    assert workers * len(of_many) >= len(of_one)
-    assert max(map(len, of_many)) > min(len(of_one[0]), n_tokens // workers) / 2

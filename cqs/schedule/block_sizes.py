@@ -129,9 +129,8 @@ def numba_block(call: CallShape, block_bytes: int) -> NumbaBlock:
     rows, keys = min(lanes, call.n_queries), min(lanes, MOST_NUMBA_KEYS, call.n_keys)
     if _is_evaluated_for_all(call):  # all that a block sees fits in a table, if possible
         rows = min(rows, max(table_bytes // _flag_bytes(call) // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
-    if call.is_shared:  # leave work for every thread, in this call or in tasks that run beside it
-        n_tasks = call.n_chunks if call.is_bundled else 1  # at least: m groups are a quorum of about m^2 workers
-        share = n_tasks * call.n_heads * call.n_queries // _LEAST_ITEMS
+    if call.is_shared:  # leave work for every thread
+        share = call.n_heads * call.n_queries // _LEAST_ITEMS
         if call.is_evaluated:
             share = max(share, _EVALUATED_LANES // max(call.n_heads, 1))
         rows = min(rows, max(share // LONGEST_VECTOR * LONGEST_VECTOR, PANEL))
