@@ -4,7 +4,7 @@
     python benchmarks/versions.py ../before    # a table; below 1 is faster than before
 
 Each copy runs in a process of its own, and they take turns. To see the noise, compare this copy with itself: `.`
-The last two rows need PyTorch.
+The last row needs PyTorch.
 """
 
 import argparse
@@ -42,11 +42,9 @@ CASES = [
     *(Case(8, 2048, 2048, D, dtype=dtype, way="backward") for dtype in ("float32", "float64") for D in (64, 128)),
     *(Case(32, T, 8192, 128, dtype=dtype) for dtype in ("float32", "float16") for T in (1, 16)),
     *(Case(8, 2048, 2048, 64, W, way="causal") for W in (1, 57, 133)),  # 133 tasks are too many to be cached
-    *(Case(1, 16384, 16384, 64, 57, way=way) for way in ("forward", "causal")),
     Case(768, 128, 128, 64),
     Case(512, 32, 32, 64),
     Case(32, 1, 8192, 128, way="expanded"),
-    Case(8, 2048, 2048, 64, way="padded"),
 ]
 
 
@@ -85,24 +83,22 @@ def call_of(case: Case) -> Callable[[], tuple[np.ndarray, ...]]:
 
     rng = np.random.default_rng(0)
     q, k, v = (rng.standard_normal((case.H, n, case.D)).astype(case.dtype) for n in (case.T, case.S, case.S))
-    if case.way in ("expanded", "padded"):
-        return as_by_pytorch(case, q, k, v)
+    if case.way == "expanded":
+        return of_expanded_head(q, k, v)
     forward = partial(cqs.attention, q, k, v, workers=case.W, is_causal=case.way == "causal", return_lse=True)
     return (
         forward if case.way != "backward" else partial(cqs.attention_backward, q, q, k, v, *forward(), workers=case.W)
     )
 
 
-def as_by_pytorch(case: Case, *arrays: np.ndarray) -> Callable[[], tuple[np.ndarray, ...]]:
-    """Return a call of `scaled_dot_product_attention`: of one expanded key head, or causal and half padded."""
+def of_expanded_head(*arrays: np.ndarray) -> Callable[[], tuple[np.ndarray, ...]]:
+    """Return a call of `scaled_dot_product_attention` in which `expand` repeats the first key head."""
     import torch
 
-    from cqs.autograd import scaled_dot_product_attention as attend
+    from cqs.autograd import scaled_dot_product_attention
 
-    q, k, v = (torch.from_numpy(x)[None] for x in arrays)
-    if case.way == "expanded":
-        return lambda: (attend(q, k[:, :1].expand_as(k), v[:, :1].expand_as(v)).numpy(),)
-    return lambda: (attend(q, k, v, torch.arange(case.S) >= case.S // 2, is_causal=True).numpy(),)
+    q, k, v = map(torch.from_numpy, arrays)
+    return lambda: (scaled_dot_product_attention(q, k[:1].expand_as(k), v[:1].expand_as(v)).numpy(),)
 
 
 def digest(case: Case) -> bytes:

@@ -4,7 +4,6 @@ import numbers
 import operator
 import os
 import re
-from typing import Any
 
 import numpy as np
 
@@ -13,7 +12,6 @@ from cqs.errors import BackendError, CQSError, OptionError, ShapeError
 __all__ = [
     "as_index",
     "check_axis_names",
-    "check_fields",
     "check_inputs",
     "check_listener",
     "check_names",
@@ -154,13 +152,3 @@ def check_listener(name: str, value: object) -> None:
     if value is not None and not callable(value):
         remedy = f"as in `{name}=events.append`, or leave it out"
         raise OptionError.of(name, "be a function of one `cqs.events.Event`", repr(value), remedy)
-
-
-def check_fields(argument: str, given: dict[str, Any], complete: dict[str, Any]) -> None:
-    """Refuse JSON values if a field is missing, at any depth. With its default, they could describe another plan."""
-    for name, value in complete.items():
-        if name not in given:
-            rule = f"have all fields of `{complete['kind']}`" if "kind" in complete else "have all its fields"
-            raise OptionError.of(argument, rule, f"no `{name}`", "write the plan again by `Plan.to_json`")
-        if isinstance(given[name], dict):
-            check_fields(name if "kind" not in complete else argument, given[name], value)

@@ -11,7 +11,7 @@ from zlib import crc32
 import numpy as np
 
 from cqs.broadcasting import broadcasts
-from cqs.checks import check_fields, true_or_false
+from cqs.checks import true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.algebra import operands_of, outline_of
@@ -224,12 +224,22 @@ class AttentionProblem:
     def from_dict(cls, values: dict[str, Any]) -> Self:
         """Read what `to_dict` wrote."""
         problem = cls(**{**values, "batch": tuple(values["batch"]), "mask": mask_from_dict(values["mask"])})
-        check_fields("problem", values, problem.to_dict())
+        _check_fields(values["mask"], problem.mask.to_dict())
         inputs = {name: SimpleNamespace(shape=x, dtype=problem.dtype) for name, x in problem.input_shapes.items()}
         _check_shapes({name: _checked_shape(name, x) for name, x in inputs.items()})
         _check_dtypes({name: dtype_name(x) for name, x in inputs.items()})
         mask = problem.mask.bind(problem.batch, problem.n_heads, problem.n_queries, problem.n_keys)
         return replace(problem, scale=_checked_scale(problem.scale, problem.width), mask=mask)
+
+
+def _check_fields(given: dict[str, Any], complete: dict[str, Any]) -> None:
+    """Refuse the values of a mask if some are missing. With defaults instead, it could be another mask."""
+    for name, value in complete.items():
+        if name not in given:
+            rule, remedy = f"have all fields of `{complete['kind']}`", "write the plan again by `Plan.to_json`"
+            raise OptionError.of("mask", rule, f"no `{name}`", remedy)
+        if isinstance(given[name], dict):
+            _check_fields(given[name], value)
 
 
 def _described(mask: Mask) -> str:

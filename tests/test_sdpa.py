@@ -203,16 +203,7 @@ def test_an_expanded_mask_beside_is_causal_is_not_written_out() -> None:
     x, mask = numbers(4, 5, 8), torch.tensor([True, False, True, True, False]).expand(4, 5, 5)
     with patch.object(cqs.autograd.sdpa, "attention", wraps=cqs.autograd.attention) as attention:
         torch.testing.assert_close(ours(x, x, x, mask, is_causal=True), theirs(x, x, x, mask.tril()))
-    assert [x.strides for x in attention.call_args.kwargs["mask"].arrays] == [(0, 0, 1)]
-
-
-def test_padding_beside_is_causal_may_hold_anything_and_may_change_before_the_backward_pass() -> None:
-    q, k, seen = numbers(2, 5, 4), numbers(2, 5, 4), torch.arange(5) < 3
-    due = with_gradients(theirs(q, k, k, seen.expand(5, 5).tril()), [q, k])
-    spoilt = k.masked_fill(~seen[:, None], torch.nan)
-    out = ours(q, spoilt, spoilt, seen, is_causal=True)
-    seen.fill_(True)
-    torch.testing.assert_close(with_gradients(out, [q, k]), due)
+    assert attention.call_args.kwargs["bias"].stride() == (0, 0, 1)
 
 
 def test_masks_beside_is_causal_are_mapped_over() -> None:
@@ -231,6 +222,12 @@ def test_an_expanded_head_is_read_once_in_inference(n_heads: tuple[int, int], is
         outs = [f(q, k, v, bias, enable_gqa=True) for f in (ours, theirs)]
     assert attention.call_args.args[1].shape[1] == n_read
     torch.testing.assert_close(*(with_gradients(out, [k, v]) if is_trained else out for out in outs))
+
+
+def test_an_expanded_head_needs_no_larger_budget() -> None:
+    q = torch.ones(64, 1024, 64, dtype=torch.bfloat16)
+    k = q[:1, :8].expand(64, -1, -1)
+    assert torch.equal(ours(q, k, k, workers=1, memory="8 MiB"), q)
 
 
 def test_a_trace_of_an_expanded_head_serves_other_heads() -> None:

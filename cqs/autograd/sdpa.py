@@ -12,7 +12,6 @@ from cqs.checks import check_inputs, true_or_false
 from cqs.engines import Engine
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
 from cqs.graphs import is_in_graph, is_traced_by_torch, is_transformed_by_torch
-from cqs.masks import Causal
 from cqs.masks.conversion import is_causal_bias
 from cqs.types import Array
 
@@ -72,10 +71,12 @@ def scaled_dot_product_attention(
     Notes
     -----
     The cost is that of `cqs.autograd.attention`. Tensors are broadcast without a copy, but their gradients are computed
-    in the broadcast shape before they are summed. Without gradients, and outside of graphs, one head of keys and values
-    that `expand` has repeated is read only once. Keys and values with different numbers of heads are copied, and in
-    `torch.func`, so is a boolean mask beside `is_causal`, as numbers. For the backward pass, each graph of
-    `torch.compile` keeps a copy of a boolean mask.
+    in the broadcast shape before they are summed. A boolean mask beside `is_causal` is copied, as numbers, and so are
+    keys and values with different numbers of heads. For the backward pass, each graph of `torch.compile` keeps a copy
+    of a boolean mask.
+
+    If `expand` has repeated one head of keys and values, all query heads read it together. That may change the last
+    bits, and does not apply under `memory`, with gradients, or in a graph.
 
     Unlike PyTorch's function, it takes no nested tensors. Dropout follows `torch.manual_seed`, but drops other weights
     than PyTorch would.
@@ -86,11 +87,12 @@ def scaled_dot_product_attention(
     true_or_false("enable_gqa", enable_gqa, "True lets query heads share keys")
     dropout_p = 0.0 if dropout_p is False else dropout_p  # as from `self.training and self.p`
     q, k, v = _broadcast(query, key, value, enable_gqa)
-    if _has_one_key_head(q, k, v) and not is_differentiated(q, k, v, attn_mask):
-        k, v = k[..., :1, :, :], v[..., :1, :, :]
+    if memory is None and _repeats_one_head(q, k, v) and not is_differentiated(q, k, v, attn_mask):
+        k, v = k[..., :1, :, :], v[..., :1, :, :]  # not under a budget, since plans divide tasks by key heads
     by_tokens = query.ndim == q.ndim == 4 and query.stride(1) < query.stride(2)
-    is_trained = q.requires_grad or k.requires_grad or v.requires_grad
-    hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]), is_trained)
+    hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]))
+    if q.requires_grad or k.requires_grad or v.requires_grad:
+        hiding["mask"] = _kept(hiding["mask"])
     out = (attention_by_tokens if by_tokens else attention)(
         q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
         strategy=strategy, backend=backend,
@@ -133,32 +135,37 @@ def _broadcast(q: Array, k: Array, v: Array, enable_gqa: bool) -> tuple[Array, A
     return q.expand(*batch, H, -1, -1), k.expand(*batch, G, -1, -1), v.expand(*batch, G, -1, -1)
 
 
-def _has_one_key_head(q: Array, k: Array, v: Array) -> bool:
-    """Whether `expand` has repeated one head of keys and values. A graph must not ask: it serves any strides."""
-    return not is_in_graph(k) and k.shape[-3] > 1 and q.shape[-3] % k.shape[-3] == k.stride(-3) == v.stride(-3) == 0
+def _repeats_one_head(q: Array, k: Array, v: Array) -> bool:
+    """Whether `expand` has repeated one head of keys and values. False in a graph, which serves any strides."""
+    if is_in_graph(k) or k.shape[-3] <= 1 or q.shape[-3] % k.shape[-3] != 0:  # `attention` refuses the last
+        return False
+    return bool(k.stride(-3) == v.stride(-3) == 0)
 
 
-def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...], is_trained: bool) -> dict[str, Any]:
+def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) -> dict[str, Any]:
     """Return the options of `attention` that `attn_mask` and `is_causal` stand for, for scores of this shape."""
     import torch
 
-    true_or_false("is_causal", is_causal, "True hides later keys")
     if attn_mask is None or is_causal_bias(attn_mask):
         return {"mask": attn_mask, "is_causal": is_causal}
     if not broadcasts(attn_mask.shape, shape):
         rule, got = f"broadcast to (..., T, S) = {shape}", f"shape {tuple(attn_mask.shape)}"
         raise ShapeError.of("attn_mask", rule, got, "axes of length 1 stand for all, as in `padding[:, None, None]`")
-    is_transformed = is_transformed_by_torch()
-    if is_causal and attn_mask.dtype == torch.bool and is_transformed:  # `vmap` cannot map over `Causal() & attn_mask`
+    if is_causal and attn_mask.dtype == torch.bool:  # `torch.vmap` cannot map over `Causal() & attn_mask`
         attn_mask = _of_each_once(lambda x: torch.where(x, 0.0, -torch.inf), attn_mask)
     mask, bias = mask_or_bias("attn_mask", attn_mask if attn_mask.ndim > 1 else attn_mask.reshape(1, -1))
-    if mask is None:
-        return {"bias": bias, "is_causal": is_causal}
-    if is_trained and torch.compiler.is_compiling() and not is_transformed:
-        from cqs.autograd.mask_operands import kept_for_backward  # needs PyTorch
+    return {"mask": mask, "bias": bias, "is_causal": is_causal}
 
-        mask = kept_for_backward(mask)  # PyTorch copies it too, so a model may change it before the backward pass
-    return {"mask": Causal() & mask if is_causal else mask}
+
+def _kept(mask: Array | None) -> Array | None:
+    """Copy a boolean mask in a compiled call. PyTorch does too, so a model may change it before the backward pass."""
+    import torch
+
+    if mask is None or not torch.compiler.is_compiling() or is_causal_bias(mask) or is_transformed_by_torch():
+        return mask
+    from cqs.autograd.mask_operands import kept_for_backward  # needs PyTorch
+
+    return kept_for_backward(mask)
 
 
 def mask_or_bias(name: str, tensor: Array) -> tuple[Array, None] | tuple[None, Array]:

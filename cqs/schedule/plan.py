@@ -8,7 +8,7 @@ from math import prod
 from typing import Any, Self
 
 from cqs.caching import lazy_property
-from cqs.checks import check_fields, whole_number
+from cqs.checks import whole_number
 from cqs.errors import CQSError, OptionError
 from cqs.problem import AttentionProblem
 from cqs.quorum import DifferenceCover
@@ -187,7 +187,6 @@ class Plan(Projection):
             if values["format"] != _FORMAT:
                 raise ValueError(f"the format {values['format']!r}")
             cut, setting = Cut.from_dict(values), Setting.from_dict(values["setting"])
-            check_fields("text", values, cut.to_dict() | {"setting": setting.to_dict()})
             problem = AttentionProblem.from_dict(values["problem"])
             if any(len(chunk) != len(problem.lse_shape) for chunk in setting.chunks):
                 raise ValueError("the axes of the chunks")
