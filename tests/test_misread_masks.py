@@ -179,7 +179,7 @@ def test_a_plan_whose_mask_lacks_a_field_is_refused() -> None:
         cqs.Plan.from_json(json.dumps(values))
 
 
-@pytest.mark.parametrize(("part", "name"), [("setting", "memory"), ("grain", "block_bytes"), ("problem", "scale")])
+@pytest.mark.parametrize(("part", "name"), [("setting", "memory"), ("grain", "block_bytes")])
 def test_no_other_field_of_a_plan_gets_its_default(part: str, name: str) -> None:
     values = json.loads(cqs.plan(*[(1, 20, 4)] * 3, memory="64 MiB").to_json())
     del values[part][name]

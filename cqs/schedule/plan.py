@@ -187,6 +187,9 @@ class Plan(Projection):
             if values["format"] != _FORMAT:
                 raise ValueError(f"the format {values['format']!r}")
             cut, setting = Cut.from_dict(values), Setting.from_dict(values["setting"])
+            for part, complete in (("grain", cut.to_dict()["grain"]), ("setting", setting.to_dict())):
+                if missing := complete.keys() - values[part].keys():  # with defaults, it could be another plan
+                    raise KeyError(min(missing))
             problem = AttentionProblem.from_dict(values["problem"])
             if any(len(chunk) != len(problem.lse_shape) for chunk in setting.chunks):
                 raise ValueError("the axes of the chunks")
