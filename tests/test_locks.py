@@ -73,7 +73,8 @@ def test_gevent_may_replace_threads_before_or_after_the_import(first: str, secon
 
 
 def test_locks_for_with_blocks_come_from_new_lock() -> None:
-    """Other locks are signals between threads, which `with` never holds; and the one for imports."""
-    root = Path(cqs.__file__).parent
-    makers = {x.relative_to(root).as_posix() for x in root.rglob("*.py") if re.search(rb"\bR?Lock\(\)", x.read_bytes())}
-    assert makers == {"locks.py", "__init__.py", "backend/pool.py", "backend/threads.py", "backward/units.py"}
+    """The others are the one for imports, and signals between threads, which `with` never holds."""
+    root, made = Path(cqs.__file__).parent, re.compile(rb"\bR?Lock\(\)")
+    counts = {x.relative_to(root).as_posix(): n for x in root.rglob("*.py") if (n := len(made.findall(x.read_bytes())))}
+    signals = {"backend/pool.py": 1, "backend/threads.py": 1, "backward/units.py": 2}
+    assert counts == {"locks.py": 1, "__init__.py": 2, **signals}

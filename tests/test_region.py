@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cqs.kernels import Region
 from cqs.kernels.blocks import column_blocks, even_cuts, in_chunks, row_blocks
-from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, Sinks, SlidingWindow
+from cqs.masks import Causal, Coverage, Dense, Mask, NoMask, SlidingWindow
 
 
 @st.composite
@@ -226,9 +226,10 @@ def test_in_chunks_finds_every_column_in_its_array(sizes: list[int], data: st.Da
     assert all(part for _, part in found)
 
 
-@given(region=regions(), mask=st.sampled_from([SlidingWindow(400, 400), ~SlidingWindow(3, 3), Sinks(9) | ~Causal()]))
+@pytest.mark.parametrize("mask", [SlidingWindow(400, 400), Causal([300, 900]), ~SlidingWindow(3, 3)], ids=str)
+@given(region=regions())
 def test_keys_between_its_runs_do_not_make_a_region_masked(region: Region, mask: Mask) -> None:
     region = replace(region, mask=mask)
     pairs = product(enumerate(region.queries), enumerate(region.keys))
-    owned = [mask.block(queries, keys) for (i, queries), (j, keys) in pairs if (i, j) not in region.foreign]
-    assert region.is_masked == (not all(map(np.all, owned)))
+    owned = [(queries, keys) for (i, queries), (j, keys) in pairs if (i, j) not in region.foreign]
+    assert region.is_masked == any(not mask.at((b, 0)).block(*tile).all() for b in range(2) for tile in owned)

@@ -16,7 +16,7 @@ from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
-__all__ = ["carried", "check_texts", "mask_of", "without_blind_rows"]
+__all__ = ["carried", "check_batch", "mask_of", "without_blind_rows"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
@@ -128,8 +128,8 @@ def _check_padding(attention_mask: Array, batch_size: int) -> None:
         raise _padding_error(batch_size, f"shape {shape}")
 
 
-def check_texts(mask: Mask | Array | None, batch_size: int) -> None:
-    """Raise a `ShapeError` if a rule is for other texts than a layer has. Only the layer knows if it broadcasts one."""
+def check_batch(mask: Mask | Array | None, batch_size: int) -> None:
+    """Raise a `ShapeError` if a rule does not fit the batch of a layer, which `_check_padding` does not yet know."""
     if isinstance(mask, Mask) and not broadcasts(mask.lead[:-1], (batch_size,)):
         raise _padding_error(batch_size, f"{mask.lead[0]} rows")
 

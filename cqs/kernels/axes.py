@@ -57,8 +57,8 @@ class Axes:
 
     def runs_met(self, rows: range) -> range:
         """Return the indices of the runs of queries from that of the first row to that of the last."""
-        ends = self._query_ends
-        return range(bisect_right(ends, rows.start), min(bisect_left(ends, rows.stop) + 1, len(ends)) if rows else 0)
+        first, last = bisect_right(self._query_ends, rows.start), bisect_left(self._query_ends, rows.stop)
+        return range(len(self.queries))[first : last + 1] if rows else range(0)
 
     def keys_of(self, pieces: Sequence[range]) -> tuple[Integers, Integers]:
         """Return the token number of each column of a block, and the index of its run."""

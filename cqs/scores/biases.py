@@ -33,7 +33,7 @@ class ALiBi:
     ----------
     slopes : sequence of float
         One slope for each query head; `ALiBi.standard(H)` gives those of the paper. Reading a tensor breaks the graph
-        of `torch.compile`: make the bias outside of it, or give a list.
+        of `torch.compile`: make the bias outside of it, or give a list of numbers.
     offset : int, or nested sequence or array of int
         Position of the first query relative to the first key, as in `cqs.masks.Causal`: S - T if the queries are the
         last T of S tokens. For caches of different lengths, give numbers that broadcast to `*B`.

@@ -210,10 +210,10 @@ def _fraction_and_exponent(typing, x):
 
 @of_vectors
 def log_of_lifted(x):
-    """Return log(x / 2^LIFT) as a sum of two numbers, with an error below half an ulp of 1; NaN unless x is finite."""
+    """Return two numbers whose sum is log(x / 2^LIFT), to half an ulp of 1, for positive normal x; NaN for NaN."""
     fraction, exponent = _fraction_and_exponent(x)
-    n = exponent - spread(as_real(LIFT))
-    return n * spread(_LN2_HIGH), log1p(fraction - spread(as_real(1))) + (n * spread(_LN2_LOW) + (x - x))
+    n, zero_or_nan = exponent - spread(as_real(LIFT)), x - x  # the parts of NaN are numbers
+    return n * spread(_LN2_HIGH), log1p(fraction - spread(as_real(1))) + (n * spread(_LN2_LOW) + zero_or_nan)
 
 
 _SMALL = as_real(0.65)
