@@ -86,9 +86,9 @@ def call_of(case: Case) -> Callable[[], tuple[np.ndarray, ...]]:
     if case.way == "expanded":
         return of_expanded_head(q, k, v)
     forward = partial(cqs.attention, q, k, v, workers=case.W, is_causal=case.way == "causal", return_lse=True)
-    return (
-        forward if case.way != "backward" else partial(cqs.attention_backward, q, q, k, v, *forward(), workers=case.W)
-    )
+    if case.way == "backward":
+        return partial(cqs.attention_backward, q, q, k, v, *forward(), workers=case.W)
+    return forward
 
 
 def of_expanded_head(*arrays: np.ndarray) -> Callable[[], tuple[np.ndarray, ...]]:
