@@ -5,7 +5,7 @@ import pytest
 
 import cqs
 from cqs.errors import OptionError
-from cqs.masks import Causal, Documents, Mask, Ranges, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Ranges, SlidingWindow
 from cqs.scores import Relative
 from cqs.testing import assert_exact
 
@@ -22,6 +22,11 @@ def test_a_hole_after_many_keys_is_not_padding() -> None:
     seen = np.ones((64, 1, 1, 1100), bool)
     seen[..., 1050] = False
     assert_sees(seen, seen)
+
+
+def test_an_array_that_is_true_for_padding_becomes_lengths_if_it_is_negated() -> None:
+    is_padding = np.arange(5) >= np.array([3, 4])[:, None, None, None]
+    assert (~Dense(is_padding)).bind((2,), 1, 5, 5) == KeyLengths([3, 4])
 
 
 def test_heads_share_ranges_only_if_both_starts_and_stops_repeat() -> None:

@@ -91,8 +91,9 @@ class Not(Mask):
         return Not(self.mask.at(index))
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Bind the mask."""
-        return Not(self.mask.bind(batch, n_heads, n_queries, n_keys))
+        """Bind the mask. Two negations cancel, as for an array that is True for padding."""
+        bound = self.mask.bind(batch, n_heads, n_queries, n_keys)
+        return bound.mask if type(bound) is Not else Not(bound)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return True where the mask hides the key from the query."""
