@@ -155,6 +155,8 @@ REFUSED: dict[str, Callable[[Any], Any]] = {
     "vectorize=True.*jacrev": partial(torch.autograd.functional.jacobian, itself, vectorize=True),
     "call `cqs.autograd.attention`": torch.vmap(lambda x: cqs.attention(x, x, x)),
     "give a tensor itself": torch.vmap(lambda x: itself(x, mask=Causal() & (x[..., 0] > 0))),
+    "that `torch.vmap` maps": torch.vmap(lambda x: itself(x, mask=Predicate(lambda b, h, i, j: x[0, j, 0] > 0))),
+    "index it by `b`": torch.vmap(lambda x: itself(x, mask=Predicate(lambda b, h, i, j: j < x.sum()))),
     "`scale` must be a number": func.grad(lambda s: func.grad_and_value(partial(itself, scale=s.sum()))(s)[1]),
     "`softcap` must be a number": func.jacfwd(lambda s: itself(torch.ones(1, 3, 2), softcap=s.abs().sum())),
     "`slopes` must be numbers": torch.vmap(lambda x: itself(x, bias=ALiBi(x[:, 0, 0]))),

@@ -30,6 +30,7 @@ _ALONE, _FEW = 24, 6  # pairs that are compared with the same pairs among others
 _MOST_TRIED = 64
 _TRIED: set[tuple[Hashable, ...]] = set()  # functions, and sizes of the problem
 _UNMIXED = "use either NumPy or PyTorch"
+_MAPPED = "escaped from inside a function being vmapped"  # PyTorch's words
 _SHARDED = "FSDPModule", "FullyShardedDataParallel"  # names of classes, whose places depend on the version of PyTorch
 
 
@@ -61,6 +62,9 @@ def needed_calling(
                 if is_right(answer) and all(map(is_torch_array, of_mixed)):
                     return calling
             except Exception as error:
+                if _MAPPED in str(error):
+                    rule, got = "not use a tensor that `torch.vmap` maps over", "a function that does"
+                    raise OptionError.of(name, rule, got, "use a batch axis, and index it by `b`") from error
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
                     break
         is_wrong = bool(spoilt) or (is_mixing and loses_comparison(function, arguments))
