@@ -254,6 +254,14 @@ def test_a_function_may_cache_what_it_computes_of_a_trained_tensor() -> None:
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), w) for out in outputs))
 
 
+@pytest.mark.parametrize("n_heads", [1, 2])
+def test_a_cache_of_blocks_that_would_lose_their_gradients_is_refused(n_heads: int) -> None:
+    x, w = torch.randn(n_heads, 12, 4), torch.randn(12, 12, requires_grad=True)
+    block = cache(lambda rows, columns: 2 * w[list(rows)][:, list(columns)])
+    with pytest.raises(OptionError, match="not cache blocks"):
+        attention(x, x, x, score_mod=lambda s, b, h, i, j: s + block(tuple(i[:, 0].tolist()), tuple(j.tolist())))
+
+
 def test_a_dual_tensor_is_refused() -> None:
     x, forward_ad = torch.randn(1, 12, 4), torch.autograd.forward_ad
     with forward_ad.dual_level():
@@ -363,6 +371,15 @@ def test_a_weight_that_a_hook_stores_in_each_call_is_not_that_of_another_thread(
 def test_threads_need_not_take_turns_for_a_function_that_stores_nothing() -> None:
     q, k, v = inputs()
     assert not Uses(Model().score_mod(), q, AttentionProblem.of(q, k, v)).stores
+
+
+def test_threads_take_turns_if_only_the_first_head_stores_a_weight() -> None:
+    x, layer = torch.randn(2, 8, 4), prune.l1_unstructured(torch.nn.Linear(1, 4, bias=False), "weight", 1)
+
+    def function(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return score + layer((i - j)[..., None] / 100)[..., 0] if h == 0 else score
+
+    assert Uses(function, x, AttentionProblem.of(x, x, x)).stores
 
 
 def test_a_checkpointed_layer_may_clamp_its_temperature_in_place() -> None:

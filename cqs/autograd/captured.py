@@ -25,7 +25,7 @@ from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.scores.table_parts import LEAST_TABLE, part_for
-from cqs.types import Array
+from cqs.types import Array, Integers
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 
@@ -156,7 +156,12 @@ class Uses:
             rule, got = "give the same answers in both passes", f"a function that calls `{noticed.random}`"
             remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
             raise OptionError.of("score_mod", rule, got, remedy)
-        self.trained, self.stores = list(noticed.found.values()), noticed.release()
+        self.trained, kept = list(noticed.found.values()), noticed.kept()
+        self.stores = not kept <= noticed.found.keys()  # what another head has found there does not change
+        if kept and _caches_blocks(self._notice, problem, self.trained):
+            rule, got = "not cache blocks that it computes from trained tensors", "a function that does"
+            remedy = "these would get no gradient; compute a table before the call, and index it"
+            raise OptionError.of("score_mod", rule, got, remedy)
         self._before = [(x, x._version, x.detach().clone() if _may_be_clamped(x) else None) for x in self.trained]
         self._constants = Constants()
         self._constants.note(x for number, x in noticed.used.items() if number not in noticed.found)
@@ -178,6 +183,15 @@ class Uses:
 
     def _trained_in_use(self) -> set[int]:
         return self._notice(self._heads).used.keys() & map(id, self.trained) if self.trained else set()
+
+
+def _caches_blocks(notice: Callable[..., "_Noticing"], problem: AttentionProblem, trained: list[Array]) -> bool:
+    """Whether a function no longer reads a trained tensor if it is asked about a new pair twice, as by both passes."""
+    head = prod(problem.batch) - 1, problem.n_heads - 1
+    pair = np.array([[problem.n_queries - 1]]), np.array([problem.n_keys - 1])
+    with torch.no_grad():
+        read = notice([head], *pair).used.keys() & map(id, trained)
+    return not read <= notice([head], *pair).used.keys()
 
 
 def _may_be_clamped(x: Array) -> bool:
@@ -235,15 +249,15 @@ def _some_heads(problem: AttentionProblem) -> list[tuple[int, int]]:
 
 
 def _noticed(
-    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]]
+    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]], *pair: Integers
 ) -> "_Noticing":
-    """Call a function for a pair of some batch entries and heads, and return the tensors that it used."""
+    """Call a function for a pair, by default the first, of some batch entries and heads. Return what it has used."""
     for calling in Calling.TENSORS.and_later():  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = _Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked
             for b, h in heads:
-                scores, *tokens = arguments = made_up(q, problem)
-                noticing.made = {id(x): x for x in arguments}
+                scores, *tokens = arguments = made_up(q, problem, *pair)
+                noticing.begin(arguments)
                 with noticing:
                     calling.answer(score_mod, (scores, b, h, *tokens))
             break
@@ -276,12 +290,17 @@ class _Noticing(TorchFunctionMode):
         self.found: Used = {}
         self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
         self.random = ""  # name of an operation that has drawn random numbers
+        self._released: list[ref[Array]] = []
 
-    def release(self) -> bool:
-        """Let go of the tensors that were made. Return whether one that requires gradients is kept elsewhere."""
-        made = [ref(x) for x in self.made.values() if x.requires_grad]
-        self.made.clear()
-        return any(x() is not None for x in made)
+    def begin(self, arguments: Iterable[Array]) -> None:
+        """Let go of the tensors that were made, before a call with these arguments."""
+        self._released += (ref(x) for x in self.made.values() if x.requires_grad)
+        self.made = {id(x): x for x in arguments}
+
+    def kept(self) -> set[int]:
+        """Return the ids of the tensors that any call has made and kept elsewhere, if they require gradients."""
+        self.begin(())
+        return {id(x()) for x in self._released if x() is not None}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation of PyTorch."""
