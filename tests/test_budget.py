@@ -162,6 +162,11 @@ def test_budgets_that_are_none_are_refused(memory: object) -> None:
         cqs.attention(x, x, x, memory=memory)
 
 
+def test_out_is_no_remedy_if_the_output_is_small() -> None:
+    with pytest.raises(BudgetError, match=r"; raise it$"):
+        cqs.plan((4, 1, 64), (2, 100_000, 64), (2, 100_000, 64), memory="0.5 MiB")
+
+
 def test_a_budget_that_is_too_small_says_what_would_do_and_how() -> None:
     x = np.zeros((4, 4000, 64), np.float32)
     with pytest.raises(BudgetError, match=r"at least [\d.]+ MiB .*got 1\.0 MiB; raise it, or give .* as `out=`"):
