@@ -7,6 +7,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 __all__ = [
+    "constant_in_graphs",
     "hidden_from_checkpoints",
     "is_in_graph",
     "is_symbolic",
@@ -48,6 +49,12 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
         return disabled[0](*args, **kwargs)
 
     return cast(Function, call)
+
+
+def constant_in_graphs(function: Function) -> Function:
+    """Do what `torch.compiler.assume_constant_result` does, without importing PyTorch."""
+    cast(Any, function)._dynamo_marked_constant = True
+    return function
 
 
 def is_traced_by_torch() -> bool:
@@ -107,16 +114,12 @@ def _loaded() -> Any:
     return _torch if _find() else None
 
 
+@constant_in_graphs  # else the compiler would trace `sys.modules` for a second, and compile again when `_torch` changes
 def _find() -> bool:
     """Look for PyTorch, and remember it."""
     global _torch
     _torch = _torch or sys.modules.get("torch")
     return _torch is not None
-
-
-# What `torch.compiler.assume_constant_result` does. Otherwise the compiler would trace `sys.modules` for a second, and
-# compile a whole model again because `_torch` has changed.
-_find._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def _is_compiler_imported() -> bool:

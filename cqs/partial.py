@@ -1,5 +1,6 @@
 """A partial result of attention, and the operation that merges two of them."""
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf, prod
@@ -13,6 +14,7 @@ from cqs.backend.cuda import arrays_device
 from cqs.caching import lazy_property
 from cqs.cuda import merge_rows
 from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.graphs import is_in_graph, untraced
 from cqs.problem import dtype_name
 from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.memory import MERGE_ROWS
@@ -64,7 +66,9 @@ class Partial:
     rest: Array = None
 
     def __post_init__(self) -> None:
-        if self.rest is None and self.lse is not None:
+        if self.rest is None and is_in_graph(self.lse):  # `torch.compile` warns of `namespace_of`
+            object.__setattr__(self, "rest", self.lse.new_zeros(self.lse.shape))
+        elif self.rest is None and self.lse is not None:
             xp = namespace_of(lse=self.lse)
             object.__setattr__(self, "rest", None if is_cupy(xp) else xp.zeros_like(self.lse))
 
@@ -144,6 +148,20 @@ class LogSum(NamedTuple):
     rest: Array
 
 
+def _merge_in_graph(a: Partial, b: Partial) -> Partial | None:
+    """Do what `merge` does, by code that `torch.compile` can trace. None unless these are tensors that fit."""
+    import torch
+
+    if not (isinstance(a, Partial) and isinstance(b, Partial)):
+        return None
+    sums = a.lse, a.rest, b.lse, b.rest
+    if not all(map(is_in_graph, (a.out, b.out, *sums))) or a.out.shape != b.out.shape:
+        return None
+    are_sums = all(x.shape == a.out.shape[:-1] and x.dtype in (torch.float32, torch.float64) for x in sums)
+    return merge_unchecked(torch, a, b) if are_sums else None
+
+
+@functools.partial(untraced, instead=_merge_in_graph)
 def merge(a: Partial, b: Partial) -> Partial:
     r"""Merge two partial results of the same queries over disjoint sets of keys.
 

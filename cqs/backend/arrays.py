@@ -25,6 +25,7 @@ from array_api_compat import (
 from cqs.backend.subnormals import are_lost, with_subnormals
 from cqs.checks import refuse_ref
 from cqs.errors import BackendError
+from cqs.graphs import constant_in_graphs
 from cqs.machine import available_cpus
 from cqs.schedule.block_sizes import LINE_BYTES, MERGE_BLOCK
 from cqs.schedule.settings import STACK_NUMBERS
@@ -119,6 +120,7 @@ def is_numpy(xp: Namespace) -> bool:
     return bool(is_numpy_namespace(xp))
 
 
+@constant_in_graphs  # `merge` is traced, and the compiler warns of cached functions
 def is_cupy(xp: Namespace) -> bool:
     """Whether a namespace is CuPy's."""
     return bool(is_cupy_namespace(xp))

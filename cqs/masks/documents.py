@@ -3,7 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from itertools import accumulate, product
 from typing import Any, Self, cast
 
 import numpy as np
@@ -208,7 +208,7 @@ class Documents(Deferrable):
 
     def _entries(self) -> Iterator[tuple[str, "_Lengths", "_Lengths"]]:
         """Yield, for each batch entry, where it is, for messages, and its numbers of queries and of keys."""
-        for index in np.ndindex(*self._batch):
+        for index in product(*map(range, self._batch)):  # `torch.compile` cannot trace `np.ndindex`
             where = f" in batch entry {index}" if index else ""
             yield where, entry(self.lengths, index), entry(self._keys, index)
 

@@ -4,7 +4,7 @@ import math
 import os
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -13,7 +13,7 @@ from cqs.backend.arrays import is_of_jax, may_have_derivative, namespace_of
 from cqs.broadcasting import broadcasts
 from cqs.checks import as_index, whole_number
 from cqs.errors import DTypeError, OptionError, ShapeError
-from cqs.graphs import is_in_graph, untraced
+from cqs.graphs import is_in_graph, is_symbolic, untraced
 from cqs.masks.conversion import is_causal_bias
 from cqs.masks.entries import Entries, entries
 from cqs.pickling import reduce_compactly
@@ -109,7 +109,9 @@ def _checked_slopes(slopes: Iterable[Any]) -> tuple[float, ...]:
 _slopes_outside_graphs = untraced(_checked_slopes)
 
 
-def _checked_offset(name: str, value: object) -> int:
+def _checked_offset(name: str, value: Any) -> int:
+    if is_symbolic(value):  # checked when the graph runs
+        return cast(int, value)
     offset = as_index(value)
     if offset is None or abs(offset) > _MOST_OFFSET:
         rule, remedy = "be a whole number up to 2^60", "0 aligns the top left, S - T the bottom right"
