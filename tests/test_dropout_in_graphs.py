@@ -73,10 +73,11 @@ def test_each_run_of_a_graph_drops_other_weights_and_its_gradient_the_same(graph
         torch.testing.assert_close(torch.autograd.grad(weights, v, v.detach())[0], weights.mT)
 
 
-def test_a_transformer_layer_with_its_default_dropout_is_one_graph() -> None:
+@pytest.mark.parametrize("dynamic", [False, True], ids=["fixed numbers", "symbolic numbers"])
+def test_a_transformer_layer_with_its_default_dropout_is_one_graph(dynamic: bool) -> None:
     layer, x = torch.nn.TransformerEncoderLayer(8, 2, 8), torch.randn(N, 2, 8, requires_grad=True)
     with replace_sdpa():
-        torch.testing.assert_close(with_gradients(compiled(layer), x), with_gradients(layer, x))
+        torch.testing.assert_close(with_gradients(compiled(layer, dynamic=dynamic), x), with_gradients(layer, x))
 
 
 def test_dropout_needs_no_numbers() -> None:

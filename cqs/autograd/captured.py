@@ -25,7 +25,7 @@ from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.scores.table_parts import LEAST_TABLE, part_for
-from cqs.types import Array, Integers
+from cqs.types import Array
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 
@@ -249,7 +249,7 @@ def _some_heads(problem: AttentionProblem) -> list[tuple[int, int]]:
 
 
 def _noticed(
-    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]], *pair: Integers
+    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]], *pair: Any
 ) -> "_Noticing":
     """Call a function for a pair, by default the first, of some batch entries and heads. Return what it has used."""
     for calling in Calling.TENSORS.and_later():  # some functions need whole numbers as tensors, too, or numbers alone

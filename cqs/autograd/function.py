@@ -33,7 +33,7 @@ from cqs.scores.score_mod import leaves_of
 from cqs.tangents import Direction, OutputTangents
 from cqs.types import Array
 
-__all__ = ["Inputs", "Options", "attend", "rounding_errors"]
+__all__ = ["Inputs", "MappableFunction", "Options", "attend", "rounding_errors"]
 
 Results = tuple[Array | None, ...]
 
@@ -130,7 +130,7 @@ def rounding_errors(options: Options, inputs: Inputs, lse: Array) -> Array:
         return RoundingErrors.of(options, *(x.detach() if is_tensor(x) else x for x in arguments))[0]
 
 
-class _Function(torch.autograd.Function):
+class MappableFunction(torch.autograd.Function):
     """A function that saves nothing, and is applied to one entry after the other under `torch.vmap`."""
 
     @staticmethod
@@ -158,7 +158,7 @@ class _Function(torch.autograd.Function):
         return tuple(None if of_all[0] is None else torch.stack(of_all) for of_all in results), 0
 
 
-class Attention(_Function):
+class Attention(MappableFunction):
     """Attention with its own derivatives."""
 
     @staticmethod
@@ -204,7 +204,7 @@ class Attention(_Function):
         return known.out_dot.to(x.q.dtype), known.lse_dot, None
 
 
-class Gradients(_Function):
+class Gradients(MappableFunction):
     """The backward pass of `Attention`."""
 
     @staticmethod
@@ -247,7 +247,7 @@ class Gradients(_Function):
             return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
 
 
-class Tangents(_Function):
+class Tangents(MappableFunction):
     """The forward mode of `Attention`."""
 
     @staticmethod
@@ -284,7 +284,7 @@ class Tangents(_Function):
         raise BackendError.of("q", rule, got, "take one of them in reverse mode, as `torch.func.hessian` does")
 
 
-class Curvature(_Function):
+class Curvature(MappableFunction):
     """The product of a Hessian with a direction, which raises an error if it is differentiated itself."""
 
     @staticmethod
@@ -307,7 +307,7 @@ class Curvature(_Function):
     jvp = backward
 
 
-class RoundingErrors(_Function):
+class RoundingErrors(MappableFunction):
     """The rounding errors of log-sum-exps that `Attention` returned."""
 
     @staticmethod

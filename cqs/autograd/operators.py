@@ -5,6 +5,8 @@ and tensors, which may change from call to call. Imported on first use, since it
 """
 
 import json
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Never
 
 import numpy as np
@@ -12,7 +14,7 @@ import torch
 from torch.fx.experimental.symbolic_shapes import guard_scalar
 
 from cqs.autograd.dropout import by_two_calls
-from cqs.autograd.function import Inputs
+from cqs.autograd.function import Inputs, MappableFunction
 from cqs.autograd.mask_operands import as_operands, from_operands, n_tensors
 from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
 from cqs.backend.arrays import may_have_derivative
@@ -98,18 +100,18 @@ def _(lse: Array, *arguments: Any) -> Array:
     return lse.new_empty(lse.shape)
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array, Array]) -> None:
+def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array | None, ...]) -> None:
     q, k, v, mask, sinks, bias, seed, whole, real, text, *in_mask = inputs
     ctx.options = whole, real, text
     # in the order of `Attention`, since a checkpoint may compute again by one what it first computed by the other
     ctx.save_for_backward(*output, q, k, v, sinks, bias, mask, seed, *in_mask)
 
 
-def _gradients(ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
+def _gradients(operator: Callable[..., Any], ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
     asks_sinks, asks_bias = ctx.needs_input_grad[4:6]
     out, lse, q, k, v, sinks, bias, mask, seed, *in_mask = ctx.saved_tensors
     saved = q, k, v, out, lse, mask, sinks, bias, seed
-    gradients = attention_backward(dout, dlse, *saved, *ctx.options, *in_mask, asks_sinks, asks_bias)
+    gradients = operator(dout, dlse, *saved, *ctx.options, *in_mask, asks_sinks, asks_bias)
     dq, dk, dv, *optional = gradients
     of_bias = optional.pop() if asks_bias else None
     return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, *[None] * (4 + len(in_mask))
@@ -121,8 +123,31 @@ def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
     raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
 
 
-attention.register_autograd(_gradients, setup_context=_save)
+attention.register_autograd(partial(_gradients, attention_backward), setup_context=_save)
 attention_backward.register_autograd(_refuse_derivative)
+
+
+class _Backward(MappableFunction):
+    """The operator `attention_backward`, for `torch.func`."""
+
+    backward = staticmethod(_refuse_derivative)
+
+    @staticmethod
+    def forward(*arguments: Any) -> tuple[Array, ...]:
+        """Call the operator."""
+        return tuple(attention_backward(*arguments))
+
+
+class _Attention(MappableFunction):
+    """The operator `attention`, for `torch.func`, which cannot use the derivatives that an operator has itself."""
+
+    setup_context = staticmethod(_save)
+    backward = staticmethod(partial(_gradients, _Backward.of))
+
+    @staticmethod
+    def forward(*arguments: Any) -> tuple[Array, ...]:
+        """Call the operator."""
+        return tuple(attention(*arguments))
 
 
 def attend(
@@ -176,13 +201,16 @@ def attend(
         return None
     if backend is not None and not _is_ignored(backend, dropout_p, q, k, v, bias, sink_logits):
         return None
+    operator: Callable[..., Any] = attention
     if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
-        return None  # `torch.func` cannot differentiate such operators
+        if torch.compiler.is_dynamo_compiling() or not makes_graph:
+            return None  # a plain call has all derivatives; but inside PyTorch's own layers, a graph cannot end
+        operator = _Attention.of
     q, k, v = in_autocast(q, k, v)
     if dropout_p and not (makes_graph and q.dtype == k.dtype == v.dtype):
         return None
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
-    out, lse = _with_dropout(options, x, dropout_p) if dropout_p else attention(q, k, v, *_written(options, x))
+    out, lse = _with_dropout(operator, options, x, dropout_p) if dropout_p else operator(q, k, v, *_written(options, x))
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 
 
@@ -197,12 +225,14 @@ def _is_valid(dropout_p: Any, seed: Any) -> bool:
     return is_number and 0 <= dropout_p < 1 and (seed is None or (type(seed) is int and seed >= 0))
 
 
-def _with_dropout(options: dict[str, Any], inputs: Inputs, probability: float) -> tuple[Array, Array]:
+def _with_dropout(
+    operator: Callable[..., Any], options: dict[str, Any], inputs: Inputs, probability: float
+) -> tuple[Array, Array]:
     """Return output and log-sum-exp with dropout, computed by operators in at least 32 bits."""
 
     def attend_to(pairs: Dropout, x: Inputs) -> tuple[Array, Array, Array]:
         arguments = _written(options | {"dropout": (pairs.probability, pairs.shows_kept)}, x)
-        out, lse = attention(x.q, x.k, x.v, *arguments)
+        out, lse = operator(x.q, x.k, x.v, *arguments)
         constants = [y.detach() if isinstance(y, torch.Tensor) else y for y in (lse, x.q, x.k, *arguments)]
         return out, lse, rounding_errors(*constants)
 
@@ -226,7 +256,9 @@ def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
 
 
 def _as_float(x: Any) -> Any:
-    """Convert a number of NumPy, as PyTorch's attention does. In `torch.jit.trace`, `width ** -0.5` is a tensor."""
+    """Convert a number of NumPy, as PyTorch's attention does. In a trace, `width ** -0.5` is a symbol or a tensor."""
+    if isinstance(x, torch.SymFloat):
+        return guard_scalar(x)
     if is_traced_by_jit() and isinstance(x, torch.Tensor) and not may_have_derivative(x):
         return float(x)
     return float(x) if isinstance(x, (np.floating, np.ndarray)) and x.ndim == 0 else x

@@ -58,8 +58,8 @@ def borrowed(
         return _borrowed_from_jax(arguments)
     if is_torch_array(first) and is_traced_by_torch():
         rule = "not be traced by PyTorch, whose graph would hold the result as a constant"
-        remedy = "call `cqs.autograd.attention`, without an `engine`, a `backend`, functions, or a `Mask` of untraced"
-        remedy += " arrays, and outside of `torch.func.grad`"
+        remedy = "call `cqs.autograd.attention`, without an `engine`, a `backend`, functions, "
+        remedy += "or a `Mask` of untraced arrays"
         raise BackendError.of(next(iter(arguments)), rule, "a tensor in a trace", remedy)
     if by_cupy and _is_cuda_tensor(first):
         view, back = _cuda_tensor_as_cupy, cupy_as_tensor
