@@ -20,8 +20,8 @@ def broadcasts(shape: Sequence[int], full: Sequence[int]) -> bool:
     >>> broadcasts((3, 1), (2, 3, 4)), broadcasts((2, 1), (2, 3, 4))
     (True, False)
     """
-    # not `n in (1, m)`, which `torch.compile` takes for False if one size is symbolic
-    return len(shape) <= len(full) and all(n == 1 or n == m for n, m in zip(shape[::-1], full[::-1], strict=False))
+    # with `or` or `in`, `torch.compile` would have to know each comparison, also of sizes that depend on data
+    return len(shape) <= len(full) and all((n == 1) | (n == m) for n, m in zip(shape[::-1], full[::-1], strict=False))
 
 
 def index_before_broadcast(index: Sequence[int], shape: Sequence[int]) -> tuple[int, ...]:

@@ -267,7 +267,7 @@ def test_operators_are_what_they_say() -> None:
 
     q, k, v = numbers(2, 10, 8), numbers(2, 12, 8), numbers(2, 12, 4)
     torch.library.opcheck(
-        operators.attention, (q, k, v, *[None] * 4, [3], [], '{"workers": {"whole": 0}}', *[None] * 8)
+        operators.attention, (q, k, v, *[None] * 4, [3], [], "{'workers': {'whole': 0}}", *[None] * 8)
     )
 
 

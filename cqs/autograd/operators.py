@@ -178,6 +178,7 @@ def attend(
     so invalid numbers raise their errors when the graph runs. `seed` is only for dropout.
     """
     scale, softcap, dropout_p = _as_float(scale), _as_float(softcap), _as_float(dropout_p)
+    is_causal = bool(is_causal) if isinstance(is_causal, torch.SymBool) else is_causal
     are_tensors = all(isinstance(x, torch.Tensor) for x in (q, k, v))
     if are_tensors and is_causal_bias(mask):
         mask = as_mask("mask", mask).bind((), 1, q.shape[-2], k.shape[-2])
@@ -247,7 +248,7 @@ def _with_dropout(
 
 def _written(options: dict[str, Any], x: Inputs) -> tuple[Any, ...]:
     """Return the `_ARGUMENTS` of an operator. A seed that the caller gave may be too large for a tensor."""
-    whole: list[int] = []
+    whole = [0]  # AOTInductor would pass None for an empty list
     real: list[float] = []
     in_mask: list[Array] = []
     options, seed = (options | {"seed": x.seed}, None) if isinstance(x.seed, int) else (options, x.seed)
@@ -271,11 +272,12 @@ def _is_differentiated(x: Array | None) -> bool:
 
 
 _LARGE = 1 << 63  # operators take numbers of 64 bits; larger ones, such as seeds, stay in the text
+_OTHER_QUOTES = str.maketrans("'\"", "\"'")  # Inductor writes the text into C++ without escaping it
 
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _as_text(options: dict[str, Any]) -> str:
-    return json.dumps(options)
+    return json.dumps(options).translate(_OTHER_QUOTES)
 
 
 def _without_numbers(value: Any, whole: list[int], real: list[float], tensors: list[Array]) -> Any:
@@ -310,7 +312,8 @@ def _read(
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
         return entry if numbers is None else numbers[entry.popitem()[1]]
 
-    options: dict[str, Any] = {"engine": None, "score_mod": None} | json.loads(text, object_hook=restored)
+    options: dict[str, Any] = {"engine": None, "score_mod": None}
+    options |= json.loads(text.translate(_OTHER_QUOTES), object_hook=restored)
     mask, is_relative = options.pop("rule", mask), options.pop("is_relative", False)
     slopes, offset = options.pop("slopes", None), options.pop("offset", 0)
     changing = Changing(mask, sink_logits, bias if slopes is None else ALiBi(slopes, offset), is_relative)
