@@ -5,6 +5,7 @@ from pathlib import Path
 from time import perf_counter
 
 import numpy as np
+from array_api_compat import is_array_api_obj
 
 from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, plain_arithmetic
 from cqs.checks import check_listener
@@ -76,7 +77,7 @@ class Tiler:
         problem = plan.problem
         if sink_logits is not None:
             _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1))
-        self._output: Output = out if isinstance(out, (ArrayOutput, Output)) else ArrayOutput(out)
+        self._output, self._finished = _as_output(out), None
         if isinstance(self._output, ArrayOutput):
             if not self._output.is_new:
                 check_out(self._output.array, problem)
@@ -150,7 +151,9 @@ class Tiler:
         xp, (lse, rest) = self._xp, self._log_sums
         if rest is None and lse is not None and not is_cupy(xp):  # `Partial` would allocate these zeros
             rest = xp.broadcast_to(xp.zeros((), dtype=self._dtype, device=self._device), lse.shape)
-        return Partial(self._output.finish(), lse, rest)
+        if self._finished is None:  # a file can be finished only once
+            self._finished = self._output.finish()
+        return Partial(self._finished, lse, rest)
 
     def _new_sums(self, is_in_place: bool) -> Sums:
         problem, merge = self._plan.problem, KERNELS[self._plan.setting.kernel].merge
@@ -289,6 +292,16 @@ class Tiler:
                 rule = f"have the accumulator's type, {dtype}, in the result for {strip.tiles[0]}"
                 remedy = "partial results are kept in `problem.accumulator_dtype`, whatever the inputs' type"
                 raise DTypeError.of(name, rule, dtype_name(array), remedy)
+
+
+def _as_output(out: Array | Output) -> Output:
+    """Wrap an array. Refuse a place on disk: converted to an array, it would never get the result."""
+    if isinstance(out, (ArrayOutput, Output)):
+        return out
+    if not is_array_api_obj(out):
+        remedy = "for a file give `cqs.sources.NpyOutput.create(path, shape, dtype)`, or `ZarrOutput.of(array).begin()`"
+        raise BackendError.of("out", "be an array in memory, or an `Output`", type(out).__name__, remedy)
+    return ArrayOutput(out)
 
 
 def _check_sink_logits(logits: Array, shape: tuple[int, ...]) -> None:

@@ -166,6 +166,24 @@ def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatc
     assert sum(entry.get("cat") == "TaskDone" for entry in json.loads(Path("trace.json").read_text())) == 7
 
 
+def test_a_command_with_a_trace_runs_again_if_its_job_had_not_begun(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    line = f"{RUN} -o out.npy --job run.job --trace trace.json"
+    with monkeypatch.context() as patch:
+        patch.setattr("cqs.jobs.job.contents_of", interrupt)
+        assert cli(line)[0] == 130
+    assert cli(line)[0] == 0
+
+
+def test_sink_logits_take_no_memory_of_a_run_that_only_computes_tasks(cli: Run) -> None:
+    np.save("sinks.npy", np.zeros(np.load("q.npy").shape[-3], np.float32))
+    line = f"{RUN} --workers 7 --memory 16MiB --job run.job --tasks 0 --json"
+    with_sinks, without = (json.loads(cli(line + more)[1])["plan"] for more in (" --sink-logits sinks.npy", ""))
+    assert with_sinks == without
+
+
 def test_a_run_with_other_inputs_than_its_job_leaves_the_trace(cli: Run) -> None:
     line = f"{RUN} --workers 7 --job run.job --trace trace.json --tasks"
     assert cli(f"{line} 0")[0] == 0

@@ -64,7 +64,7 @@ def fails(after: int, code: int) -> Callable[..., Any]:
     [
         (errno.ENOSPC, "the disk is full .*; free some space"),
         (errno.EDQUOT, "the disk is full .*; free some space"),
-        (errno.EIO, "Input/output error; choose another `out`"),
+        (errno.EIO, "Input/output error; choose another path"),
     ],
 )
 def test_writes_that_fail(
@@ -116,7 +116,7 @@ def test_a_file_system_that_takes_no_such_file(tmp_path: Path, name: str, strate
     """A limit on file sizes acts like a small disk, and needs no privileges."""
     command = [sys.executable, "-c", LIMITED, tmp_path / name, strategy]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120)
-    said = f"{name} cannot be written: it is larger than its file system or `ulimit -f` allows; choose another `out`"
+    said = f"{name} cannot be written: it is larger than its file system or `ulimit -f` allows; choose another path"
     # if sums are kept in a scratch file, that may reach the limit first
     or_sums = f"sums cannot be written to a scratch file in {tmp_path}: File too large; free some space"
     assert said in done.stdout or (strategy == "cqs" and or_sums in done.stdout), done.stdout

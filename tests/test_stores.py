@@ -327,5 +327,5 @@ def test_a_file_system_that_cannot_seek_is_named_as_the_cause(tmp_path: Path, mo
         raise OSError(errno.ESPIPE, "Illegal seek")
 
     monkeypatch.setattr("cqs.sources.npy_output.write_at", write_at)
-    with pytest.raises(OutputError, match="only writes files from start to end; choose an `out` on a local disk"):
+    with pytest.raises(OutputError, match="only writes files from start to end; choose a path on a local disk"):
         cqs.attention(Q, K, V, out=tmp_path / "out.npy")

@@ -19,7 +19,7 @@ from cqs.masks import Causal, Documents, NoMask
 from cqs.partial import Partial
 from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Plan, Scheduler, Strip, Task
-from cqs.sources import ArraySource, NpyOutput
+from cqs.sources import ArraySource, NpyOutput, ZarrOutput
 from cqs.testing import assert_exact
 from cqs.tiler import Tiler
 from cqs.worker import TaskResult, Worker
@@ -353,6 +353,20 @@ def test_a_file_of_the_wrong_shape_or_type_is_refused(n_more: int, dtype: str, t
     with pytest.raises(ShapeError if n_more else DTypeError, match="`out` must"):
         Tiler(plan, output)
     output.abandon()
+
+
+@pytest.mark.parametrize("name", ["out.npy", "out.zarr"])
+def test_a_place_on_disk_is_refused_with_a_remedy_that_works(name: str, tmp_path: Path) -> None:
+    plan, out = planned(3), tmp_path / name
+    form = {"shape": plan.problem.out_shape, "dtype": np.dtype("float32")}
+    out = out if name == "out.npy" else pytest.importorskip("zarr").create_array(out, **form)
+    with pytest.raises(CQSError, match=r"NpyOutput\.create.*ZarrOutput\.of"):
+        Tiler(plan, out)
+    tiler = Tiler(plan, NpyOutput.create(out, **form) if name == "out.npy" else ZarrOutput.of(out).begin())
+    for result in results_of(plan):
+        tiler.add(result)
+    assert tiler.result().out is tiler.result().out
+    assert_exact(np.load(out) if name == "out.npy" else out[...], *arrays())
 
 
 def test_arguments_of_another_kind_than_the_results_are_refused() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import cqs
-from cqs.autograd import attention, replace_sdpa
+from cqs.autograd import attention, replace_sdpa, scaled_dot_product_attention
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.masks import Documents
 from cqs.scores import ALiBi
@@ -32,8 +32,12 @@ def numbers(*shape: int) -> Any:
 
 @pytest.mark.parametrize(
     "options",
-    [lambda q, k: {"scale": k.shape[-1] ** -0.25}, lambda q, k: {"bias": ALiBi([0.5, 0.1], k.shape[1] - q.shape[1])}],
-    ids=["scale", "offset of ALiBi"],
+    [
+        lambda q, k: {"scale": k.shape[-1] ** -0.25},
+        lambda q, k: {"is_causal": k.shape[1] > 5},
+        lambda q, k: {"bias": ALiBi([0.5, 0.1], k.shape[1] - q.shape[1])},
+    ],
+    ids=["scale", "is_causal", "offset of ALiBi"],
 )
 def test_an_exported_option_may_be_computed_from_shapes(options: Callable[..., dict[str, Any]]) -> None:
     class Layer(torch.nn.Module):
@@ -43,6 +47,24 @@ def test_an_exported_option_may_be_computed_from_shapes(options: Callable[..., d
     q, k, auto = numbers(2, 3, 8), numbers(2, 30, 8), torch.export.Dim.AUTO
     exported = torch.export.export(Layer(), (q, numbers(2, 12, 8)), dynamic_shapes=({2: auto}, {1: auto, 2: auto}))
     torch.testing.assert_close(exported.module()(q, k), Layer()(q, k))
+
+
+def test_a_mask_may_have_a_batch_size_that_depends_on_data() -> None:
+    def layer(x: Any) -> Any:
+        return scaled_dot_product_attention(x, x, x, x[:, :1, None, :, 0] > -1)
+
+    x = numbers(3, 2, 6, 4)
+    torch._dynamo.decorators.mark_unbacked(x, 0)
+    torch.testing.assert_close(compiled(layer)(x), layer(x))
+
+
+def test_the_arguments_of_the_operator_can_be_written_in_cpp() -> None:
+    """AOTInductor passes None for an empty list of integers, and Inductor's wrapper does not escape text."""
+    graph = make_fx(lambda x: attention(x, x, x, memory="16 MiB"))(numbers(2, 6, 4)).graph
+    (call,) = graph.find_nodes(op="call_function", target=torch.ops.cqs.attention.default)
+    whole, _, text = call.args[7:10]
+    assert whole
+    assert not set(text) & set('"\\')
 
 
 def test_documents_with_lists_of_queries_and_keys_may_be_made_in_a_graph() -> None:

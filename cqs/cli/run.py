@@ -168,9 +168,10 @@ def _options(args: Arguments, inputs: tuple[FileInput, ...]) -> dict[str, Any]:
     engine = engine_of(args)
     names = ("workers", "memory", "strategy", "backend", "devices", "kernel", "out", "job")
     options = {name: getattr(args, name) for name in names} | {"engine": engine, "return_lse": args.lse is not None}
+    options |= {"mask": mask_of(args)} | scores_of(args, bare.n_heads)
     if args.tasks is not None:
-        options["out"] = NOWHERE
-    return options | {"mask": mask_of(args)} | scores_of(args, bare.n_heads)
+        options |= {"out": NOWHERE, "sink_logits": None}  # as `cqs.work` plans
+    return options
 
 
 def _targets(args: Arguments) -> dict[str, Path]:
@@ -214,8 +215,9 @@ def _trace_file(target: Path) -> Iterator[Callable[[Event], None]]:
                     opened.append(stack.enter_context(TraceFile(target, zero)))
             return opened[0]
 
-        if not target.exists():
-            trace()
+        if not target.exists():  # only tried: a file that is left before the job begins would stop the same command
+            TraceFile(target).close()
+            target.resolve().unlink(missing_ok=True)
         yield lambda event: trace()(event)
         trace()
 

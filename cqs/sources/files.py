@@ -106,14 +106,14 @@ def is_full(error: OSError) -> bool:
 def reason_of(error: OSError) -> str:
     """Return a message that says why a file could not be written, and what to do."""
     if error.errno == errno.EFBIG:
-        return "it is larger than its file system or `ulimit -f` allows; choose another `out`"
+        return "it is larger than its file system or `ulimit -f` allows; choose another path"
     if is_full(error):
-        return f"the disk is full ({error.strerror}); free some space or choose another `out`"
+        return f"the disk is full ({error.strerror}); free some space or choose another path"
     if error.errno == errno.ESPIPE:  # as in some mounts of object stores
-        return "its file system only writes files from start to end; choose an `out` on a local disk, and copy it"
+        return "its file system only writes files from start to end; choose a path on a local disk, and copy it"
     if _IS_WINDOWS and isinstance(error, PermissionError):
-        return f"{error.strerror}; if an earlier result still maps it, `del` that array, or choose another `out`"
-    return f"{error.strerror or error}; choose another `out`"
+        return f"{error.strerror}; if an earlier result still maps it, `del` that array, or choose another path"
+    return f"{error.strerror or error}; choose another path"
 
 
 def refuse_url(name: str, path: str | os.PathLike[str], remedy: str) -> None:
@@ -193,7 +193,7 @@ def hold(target: Path, is_directory: bool = False) -> int:
     except OSError as error:
         raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
     if descriptor is None:
-        remedy = "wait for it, or choose another `out`"
+        remedy = "wait for it, or choose another path"
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
     copy_permissions(target, unfinished_of(target))
     return descriptor
