@@ -1,19 +1,23 @@
 """Jobs that several machines work on: what others have computed is loaded, and all need the same kernel."""
 
 import shutil
+import tracemalloc
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from budgets import tracing
 from job_cases import kept
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.errors import OutputError
+from cqs.errors import BudgetError, OutputError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory
+from cqs.testing import assert_exact
 from cqs.trace import Recorder
 
 Arrays = list[np.ndarray]
@@ -38,6 +42,23 @@ def test_what_another_run_computes_meanwhile_is_loaded(
     done = [e.task for e in recorder.events if isinstance(e, TaskDone)]
     assert done == [i for i in range(13) if i not in range(13)[others]]
     assert out.tobytes() == cqs.attention(*qkv, workers=13, engine=LocalEngine(1), **options).tobytes()
+
+
+def test_a_complete_job_is_merged_within_a_budget_that_its_tasks_have_filled(job: Path, tmp_path: Path) -> None:
+    pytest.importorskip("zarr")
+    x = np.random.default_rng(0).standard_normal((2, 6000, 64), np.float32)
+    np.save(path := tmp_path / "x.npy", x)
+    how = {"is_causal": True, "memory": 8 << 20, "job": job, "engine": LocalEngine(1)}
+    cqs.attention(x[:, :9], x, x, out=tmp_path / "first.zarr")  # imports
+    cqs.work(path, path, path, **how, tasks=slice(1, None))
+    merge = partial(cqs.attention, path, path, path, **how, out=tmp_path / "out.zarr", return_lse=True)
+    with pytest.raises(BudgetError):
+        merge()
+    cqs.work(path, path, path, **how)
+    with tracing():
+        out, _ = merge()
+        assert tracemalloc.get_traced_memory()[1] <= how["memory"]
+    assert_exact(out[...], x, x, x, is_causal=True)
 
 
 def test_a_kernel_for_gpus_wants_one(qkv: Arrays, job: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Self
 import numpy as np
 
 from cqs.backend.dlpack import BORROWED_TENSORS
-from cqs.errors import BackendError, OptionError
+from cqs.errors import BackendError, BudgetError, OptionError
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.identity import contents_of, differences, file_of, identity_of
 from cqs.jobs.manifest import Manifest
@@ -109,9 +109,17 @@ class Job:
         OptionError
             If another number of workers or another strategy was requested.
         BudgetError
-            If tasks of that size do not fit the budget.
+            If tasks of that size do not fit the budget; or, if none is left to compute, the merging of their results.
         """
-        return scheduler.plan(problem) if self.manifest is None else plan_as_begun(scheduler, problem, self.manifest)
+        if self.manifest is None:
+            return scheduler.plan(problem)
+        try:
+            return plan_as_begun(scheduler, problem, self.manifest)
+        except BudgetError:  # `cqs.work` may have left no room for the output of this call
+            if self.missing(range(self.manifest.n_tasks)):
+                raise
+        merging = replace(scheduler, setting=replace(scheduler.setting, only_merges=True))
+        return plan_as_begun(merging, problem, self.manifest)
 
     def begin(self, plan: Plan, out: Path | None = None) -> "Job":
         """Create the directory, or check that the inputs are those that the job was begun with. O(N D).

@@ -1,6 +1,6 @@
 """Peak memory of a plan beyond the caller's arrays, computed in integers before anything is allocated."""
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields, replace, replace
 from math import prod
 from typing import NamedTuple
 
@@ -148,7 +148,7 @@ def footprint(
     unseen = 0 if problem.mask.hides_nothing else 2 * call.row_bytes  # a row for queries that see no key
     gathered = 0 if grain.gap is None else in_flight * sizes.key_groups * _CHUNK_BYTES
     all_inputs = problem.input_bytes(problem.n_queries, problem.n_keys)  # upper limit of what is read at a time
-    return Footprint(
+    held = Footprint(
         output=_output_bytes(problem, setting),
         sums=_sums_bytes(problem, setting, call, sizes, pending.most) + result_bytes * pending.are_in_runs,
         inputs=in_flight * min(_inputs_bytes(setting, call, sizes, grain), all_inputs),
@@ -162,6 +162,7 @@ def footprint(
         + in_flight * (setting.read_bytes + joined + call.part_bytes(problem, setting)),
         objects=_BASE_BYTES + objects_bytes(setting, in_flight, sizes) + gathered,
     )
+    return replace(held, inputs=0, kernel=setting.cached_bytes + setting.read_bytes) if setting.only_merges else held
 
 
 def _threads_bytes(call: CallShape, grain: Grain, setting: Setting) -> int:

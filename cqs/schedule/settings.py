@@ -120,6 +120,8 @@ class Setting:
         host memory instead of device memory.
     keeps_results : bool
         Whether the results of tasks are saved in a job directory, and may be loaded from there.
+    only_merges : bool
+        Whether all results are loaded from there, so that no memory is counted for inputs and kernels.
     changes_scores : bool
         Whether scores are modified (softcap, bias, `score_mod`), which needs temporary blocks of scores.
     only_caps_and_biases : bool
@@ -158,6 +160,7 @@ class Setting:
     keeps_lse: bool = True
     is_spilled: bool = False
     keeps_results: bool = False
+    only_merges: bool = False
     changes_scores: bool = False
     only_caps_and_biases: bool = False
     differentiates_scores: bool = False
@@ -185,8 +188,9 @@ class Setting:
         object.__setattr__(self, "passed_over", tuple((name, reason) for name, reason in self.passed_over))
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON values. Those of a swept file are left out if there is none."""
-        return {name: x for name, x in asdict(self).items() if x or name not in ("swept_bytes", "swept_chunk")}
+        """Return the fields as JSON values. Those of rare cases are left out unless they are set."""
+        rare = "swept_bytes", "swept_chunk", "only_merges"
+        return {name: x for name, x in asdict(self).items() if x or name not in rare}
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Self:
