@@ -151,10 +151,11 @@ def test_no_result_of_a_mapped_file_that_has_changed_is_kept(
     assert f"{name} changed while it was read" in " ".join(err.split())
 
 
-def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
+def interrupt(*_: object) -> None:
+    raise KeyboardInterrupt
 
+
+def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     line = f"{RUN} -o out.npy --workers 7 --kernel numpy --job run.job --trace"
     with monkeypatch.context() as patch:
         patch.setattr("cqs.cli.files.MappedFiles.check", interrupt)
@@ -167,9 +168,6 @@ def test_a_command_with_a_trace_resumes(cli: Run, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_command_with_a_trace_runs_again_if_its_job_had_not_begun(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
-
     line = f"{RUN} -o out.npy --job run.job --trace trace.json"
     with monkeypatch.context() as patch:
         patch.setattr("cqs.jobs.job.contents_of", interrupt)

@@ -1,6 +1,6 @@
 """Peak memory of a plan beyond the caller's arrays, computed in integers before anything is allocated."""
 
-from dataclasses import dataclass, fields, replace, replace
+from dataclasses import dataclass, fields, replace
 from math import prod
 from typing import NamedTuple
 
