@@ -254,12 +254,13 @@ def test_a_function_may_cache_what_it_computes_of_a_trained_tensor() -> None:
     torch.testing.assert_close(*(torch.autograd.grad(out.sum(), w) for out in outputs))
 
 
-@pytest.mark.parametrize("n_heads", [1, 2])
-def test_a_cache_of_blocks_that_would_lose_their_gradients_is_refused(n_heads: int) -> None:
-    x, w = torch.randn(n_heads, 12, 4), torch.randn(12, 12, requires_grad=True)
-    block = cache(lambda rows, columns: 2 * w[list(rows)][:, list(columns)])
+@pytest.mark.parametrize("caching", [(0,), (0, 1), (1,)], ids=str)
+def test_a_cache_of_blocks_that_would_lose_their_gradients_is_refused(caching: tuple[int, ...]) -> None:
+    x, w = torch.randn(2, 12, 4), torch.randn(23, requires_grad=True)
+    block = cache(lambda shape, *distances: 2 * w[list(distances)].reshape(shape))
+    changed = lambda s, b, h, i, j: s + block(s.shape, *(i - j).flatten().tolist()) if h in caching else s  # noqa: E731
     with pytest.raises(OptionError, match="not cache blocks"):
-        attention(x, x, x, score_mod=lambda s, b, h, i, j: s + block(tuple(i[:, 0].tolist()), tuple(j.tolist())))
+        attention(x, x, x, score_mod=changed)
 
 
 def test_a_dual_tensor_is_refused() -> None:

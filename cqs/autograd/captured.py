@@ -1,42 +1,45 @@
 """Tensors that the functions of scores and masks capture. Imported on first use, since it needs PyTorch."""
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import prod
 from typing import Any
-from weakref import ref
 
 import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from cqs.autograd.noticing import Noticing, Used
 from cqs.backend.arrays import is_dual, may_have_derivative, plain_arithmetic
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
-from cqs.functions.mixing import tensors_in
 from cqs.functions.probing import refusing_sharded
 from cqs.locks import new_lock
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
-from cqs.scores.score_mod import DUAL, Capturing, OfTensors, ScoreMod, Watched, checked_score_mod, is_empty, made_up
+from cqs.scores.score_mod import (
+    DUAL,
+    FIRST_PAIR,
+    Capturing,
+    OfTensors,
+    ScoreMod,
+    Watched,
+    checked_score_mod,
+    is_empty,
+    made_up,
+)
 from cqs.scores.score_mod_gradients import check_differentiable
 from cqs.scores.table_parts import LEAST_TABLE, part_for
-from cqs.types import Array
+from cqs.types import Array, Integers
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 
-Used = dict[int, Array]  # tensors by their id
 
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
 _MOST_CLAMPED = 1 << 10  # numbers of a trained one that is copied, so that a write which changes none is allowed
-_RANDOM = re.compile(  # operations that always draw, also on behalf of `torch.distributions`
-    r"(rand(n|int)?(_like)?|randperm|random|bernoulli|binomial|cauchy|exponential|geometric|(log_)?normal|multinomial"
-    r"|poisson|uniform|gumbel_softmax|_standard_gamma|_sample_dirichlet)_?"
-)
 _PLACES_OF_TABLES = {  # among the arguments of operations that look numbers up
     torch.Tensor.__getitem__: 0, torch.Tensor.index_select: 0, torch.index_select: 0, torch.Tensor.take: 0,
     torch.take: 0, torch.Tensor.gather: 0, torch.gather: 0, torch.embedding: 0, torch.nn.functional.embedding: 1,
@@ -120,7 +123,7 @@ class Constants:
 
 def _used_by(mask: Mask) -> Used:
     """Return the tensors that the mask of a head reads for the first pair."""
-    noticing = _Noticing()
+    noticing = Noticing()
     with plain_arithmetic(), noticing:
         mask.visible(np.zeros((1, 1), np.int64), np.zeros(1, np.int64))
     return noticing.used
@@ -157,7 +160,7 @@ class Uses:
             remedy = "draw random numbers before, and index them; to drop weights, give `dropout_p`"
             raise OptionError.of("score_mod", rule, got, remedy)
         self.trained, kept = list(noticed.found.values()), noticed.kept()
-        self.stores = not kept <= noticed.found.keys()  # what another head has found there does not change
+        self.stores = bool(kept - noticed.found.keys())  # what a later call has used again is cached, and stays
         if kept and _caches_blocks(self._notice, problem, self.trained):
             rule, got = "not cache blocks that it computes from trained tensors", "a function that does"
             remedy = "these would get no gradient; compute a table before the call, and index it"
@@ -185,13 +188,13 @@ class Uses:
         return self._notice(self._heads).used.keys() & map(id, self.trained) if self.trained else set()
 
 
-def _caches_blocks(notice: Callable[..., "_Noticing"], problem: AttentionProblem, trained: list[Array]) -> bool:
+def _caches_blocks(notice: Callable[..., Noticing], problem: AttentionProblem, trained: list[Array]) -> bool:
     """Whether a function no longer reads a trained tensor if it is asked about a new pair twice, as by both passes."""
-    head = prod(problem.batch) - 1, problem.n_heads - 1
-    pair = np.array([[problem.n_queries - 1]]), np.array([problem.n_keys - 1])
+    heads = [(0, 0), (prod(problem.batch) - 1, problem.n_heads - 1)]
+    pair = np.array([[problem.n_queries - 1]]), np.array([(problem.n_keys - 1) // 2])  # at a new distance, too
     with torch.no_grad():
-        read = notice([head], *pair).used.keys() & map(id, trained)
-    return not read <= notice([head], *pair).used.keys()
+        read = notice(heads, pair).used.keys() & map(id, trained)
+    return not read <= notice(heads, pair).used.keys()
 
 
 def _may_be_clamped(x: Array) -> bool:
@@ -249,11 +252,15 @@ def _some_heads(problem: AttentionProblem) -> list[tuple[int, int]]:
 
 
 def _noticed(
-    score_mod: Callable[..., Array], q: Array, problem: AttentionProblem, heads: list[tuple[int, int]], *pair: Any
-) -> "_Noticing":
+    score_mod: Callable[..., Array],
+    q: Array,
+    problem: AttentionProblem,
+    heads: list[tuple[int, int]],
+    pair: tuple[Integers, Integers] = FIRST_PAIR,
+) -> Noticing:
     """Call a function for a pair, by default the first, of some batch entries and heads. Return what it has used."""
     for calling in Calling.TENSORS.and_later():  # some functions need whole numbers as tensors, too, or numbers alone
-        noticing = _Noticing()
+        noticing = Noticing()
         with suppress(Exception):  # raised again, with an explanation, when the function is checked
             for b, h in heads:
                 scores, *tokens = arguments = made_up(q, problem, *pair)
@@ -262,59 +269,6 @@ def _noticed(
                     calling.answer(score_mod, (scores, b, h, *tokens))
             break
     return noticing
-
-
-def _is_random(name: str, args: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Whether an operation is a usual one that draws from PyTorch's generator. Its results need not show that."""
-    if "dropout" in name:
-        given = dict(zip(("p", "train"), args[1:], strict=False)) | options
-        return bool(given.get("p") and given.get("training", given.get("train")))
-    return _RANDOM.fullmatch(name) is not None and options.get("generator") is None
-
-
-def _read_by(name: str, args: tuple[Any, ...], options: Any, result: Any) -> list[Array]:
-    """Return the tensors whose numbers an operation may read; not those that only give a shape, dtype or device."""
-    if name in ("__get__", "__len__", "size", "dim", "numel") and not isinstance(result, torch.Tensor):
-        return []
-    if name in ("to", "type_as", "expand_as", "view_as", "reshape_as"):
-        return tensors_in(args[:1])
-    return tensors_in((args[1:] if name.startswith("new_") or name.endswith("_like") else args, options))
-
-
-class _Noticing(TorchFunctionMode):
-    """Notes the tensors that are `used`, and that no operation has made. Those that get gradients are `found`."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.used: Used = {}
-        self.found: Used = {}
-        self.made: dict[int, Array] = {}  # kept alive, so that no other tensor gets the same id
-        self.random = ""  # name of an operation that has drawn random numbers
-        self._released: list[ref[Array]] = []
-
-    def begin(self, arguments: Iterable[Array]) -> None:
-        """Let go of the tensors that were made, before a call with these arguments."""
-        self._released += (ref(x) for x in self.made.values() if x.requires_grad)
-        self.made = {id(x): x for x in arguments}
-
-    def kept(self) -> set[int]:
-        """Return the ids of the tensors that any call has made and kept elsewhere, if they require gradients."""
-        self.begin(())
-        return {id(x()) for x in self._released if x() is not None}
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run an operation of PyTorch."""
-        name, result = getattr(func, "__name__", ""), func(*args, **(kwargs or {}))
-        inputs = _read_by(name, args, kwargs, result)
-        new = tensors_in(args[0] if name == "__setitem__" and id(args[0]) in self.made else result)
-        if _is_random(name, args, kwargs or {}):
-            self.random = name
-        used = {id(x): x for x in inputs if id(x) not in self.made}
-        self.used |= used
-        if any(x.requires_grad for x in new):
-            self.found |= {number: x for number, x in used.items() if x.requires_grad}
-        self.made |= {id(x): x for x in new if id(x) not in self.used}
-        return result
 
 
 class _Replacing(TorchFunctionMode):
