@@ -155,10 +155,10 @@ def _merge_in_graph(a: Partial, b: Partial) -> Partial | None:
     if not (isinstance(a, Partial) and isinstance(b, Partial)):
         return None
     sums = a.lse, a.rest, b.lse, b.rest
-    if not all(map(is_in_graph, (a.out, b.out, *sums))) or a.out.shape != b.out.shape:
+    if not all(is_in_graph(x) and x.device == a.out.device for x in (a.out, b.out, *sums)):
         return None
     are_sums = all(x.shape == a.out.shape[:-1] and x.dtype in (torch.float32, torch.float64) for x in sums)
-    return merge_unchecked(torch, a, b) if are_sums else None
+    return merge_unchecked(torch, a, b) if are_sums and a.out.shape == b.out.shape else None
 
 
 @functools.partial(untraced, instead=_merge_in_graph)

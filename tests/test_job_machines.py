@@ -14,7 +14,7 @@ from job_cases import kept
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.errors import BudgetError, OutputError
+from cqs.errors import BudgetError, OutputError, SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory
 from cqs.testing import assert_exact
@@ -44,7 +44,9 @@ def test_what_another_run_computes_meanwhile_is_loaded(
     assert out.tobytes() == cqs.attention(*qkv, workers=13, engine=LocalEngine(1), **options).tobytes()
 
 
-def test_a_complete_job_is_merged_within_a_budget_that_its_tasks_have_filled(job: Path, tmp_path: Path) -> None:
+def test_a_complete_job_is_merged_within_a_budget_that_its_tasks_have_filled(
+    job: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("zarr")
     x = np.random.default_rng(0).standard_normal((2, 6000, 64), np.float32)
     np.save(path := tmp_path / "x.npy", x)
@@ -59,6 +61,9 @@ def test_a_complete_job_is_merged_within_a_budget_that_its_tasks_have_filled(job
         out, _ = merge()
         assert tracemalloc.get_traced_memory()[1] <= how["memory"]
     assert_exact(out[...], x, x, x, is_causal=True)
+    monkeypatch.setattr("cqs.progress.Report.start", lambda *_: shutil.rmtree(job / "results"))  # after planning
+    with pytest.raises(SourceError, match="results were removed"):
+        merge()
 
 
 def test_a_kernel_for_gpus_wants_one(qkv: Arrays, job: Path) -> None:

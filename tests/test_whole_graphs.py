@@ -133,10 +133,11 @@ def test_merging_is_part_of_a_graph_and_has_gradients() -> None:
         (lambda out, lse: (out[:1], lse[:1]), ShapeError),
         (lambda out, lse: (out, lse[:, :1]), ShapeError),
         (lambda out, lse: (out, lse.half()), DTypeError),
+        (lambda out, lse: (out.to("meta"), lse.to("meta")), BackendError),
     ],
-    ids=["heads", "rows", "dtype"],
+    ids=["heads", "rows", "dtype", "device"],
 )
-def test_a_compiled_merge_refuses_what_would_only_broadcast(other: Any, error: type[Exception]) -> None:
+def test_a_compiled_merge_refuses_what_does_not_fit(other: Any, error: type[Exception]) -> None:
     merged = compiled(lambda *x: cqs.merge(cqs.Partial(*x), cqs.Partial(*other(*x))), fullgraph=False)
     with pytest.raises(error):
         merged(numbers(2, 3, 4), numbers(2, 3))

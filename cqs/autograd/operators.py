@@ -119,7 +119,7 @@ def _gradients(operator: Callable[..., Any], ctx: Any, dout: Array, dlse: Array)
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
     rule = "be differentiated once in a compiled or exported model, and under a mode such as `FlopCounterMode`"
-    remedy = "call the model itself, outside of such a mode"
+    remedy = "call the model itself, outside of such a mode; for `torch.func.grad`, `detach` the parameters"
     raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
 
 

@@ -41,6 +41,8 @@ class ResumingEngine:
         place = _Results(self.job.directory, self.job.manifest)
         tasks = range(len(plan)) if tasks is None else tasks
         missing = self.job.missing(tasks)
+        if missing and plan.setting.only_merges:  # the budget has no room to compute them
+            raise SourceError(f"results were removed from {self.job.directory.path} meanwhile; run again")
         saved = _Without(tasks, missing)
         comes_from_device = bool(plan.setting.devices)  # then results are saved after their download
 
