@@ -61,7 +61,7 @@ def test_a_complete_job_is_merged_within_a_budget_that_its_tasks_have_filled(
         out, _ = merge()
         assert tracemalloc.get_traced_memory()[1] <= how["memory"]
     assert_exact(out[...], x, x, x, is_causal=True)
-    monkeypatch.setattr("cqs.progress.Report.start", lambda *_: shutil.rmtree(job / "results"))  # after planning
+    monkeypatch.setattr("cqs.api.counting", lambda *_: shutil.rmtree(job / "results"))  # after planning
     with pytest.raises(SourceError, match="results were removed"):
         merge()
 
