@@ -37,7 +37,6 @@ from cqs.types import Array, Integers
 
 __all__ = ["CapturingMod", "Constants", "Uses", "prepared"]
 
-
 _MOST_COPIED = 1 << 20  # numbers of a constant tensor that is copied to notice changes; of others, some pairs tell
 _MOST_CLAMPED = 1 << 10  # numbers of a trained one that is copied, so that a write which changes none is allowed
 _PLACES_OF_TABLES = {  # among the arguments of operations that look numbers up

@@ -202,17 +202,25 @@ def attend(
         return None
     if backend is not None and not _is_ignored(backend, dropout_p, q, k, v, bias, sink_logits):
         return None
-    operator: Callable[..., Any] = attention
-    if is_transformed_by_torch() and any(map(_is_differentiated, (q, k, v, bias, sink_logits))):
-        if torch.compiler.is_dynamo_compiling() or not makes_graph:
-            return None  # a plain call has all derivatives; but inside PyTorch's own layers, a graph cannot end
-        operator = _Attention.of
+    if (operator := _operator_for(q, k, v, bias, sink_logits, makes_graph=makes_graph)) is None:
+        return None
     q, k, v = in_autocast(q, k, v)
     if dropout_p and not (makes_graph and q.dtype == k.dtype == v.dtype):
         return None
     x = Inputs(q, k, v, sink_logits, bias, mask, seed if dropout_p else None)
     out, lse = _with_dropout(operator, options, x, dropout_p) if dropout_p else operator(q, k, v, *_written(options, x))
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
+
+
+def _operator_for(*tensors: Array | None, makes_graph: bool) -> Callable[..., Any] | None:
+    """Return the operator in a form that a transform of `torch.func` can differentiate, if one does so.
+
+    None if the compiler can end its graph instead, since a plain call has all derivatives. Inside PyTorch's own layers
+    it cannot.
+    """
+    if not (is_transformed_by_torch() and any(map(_is_differentiated, tensors))):
+        return attention
+    return _Attention.of if makes_graph and not torch.compiler.is_dynamo_compiling() else None
 
 
 def _is_ignored(backend: Any, dropout_p: float, q: Array, *others: Array | None) -> bool:
