@@ -262,13 +262,12 @@ def test_arguments_are_checked_where_operators_are_recorded() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")  # PyTorch warns about itself
-def test_operators_are_what_they_say() -> None:
+@pytest.mark.parametrize("text", ["{'workers': {'whole': 0}}", '{"workers": {"whole": 0}}'], ids=["for C++", "JSON"])
+def test_operators_are_what_they_say(text: str) -> None:
     from cqs.autograd import operators
 
     q, k, v = numbers(2, 10, 8), numbers(2, 12, 8), numbers(2, 12, 4)
-    torch.library.opcheck(
-        operators.attention, (q, k, v, *[None] * 4, [3], [], "{'workers': {'whole': 0}}", *[None] * 8)
-    )
+    torch.library.opcheck(operators.attention, (q, k, v, *[None] * 4, [3], [], text, *[None] * 8))
 
 
 def test_an_operator_follows_autocast() -> None:

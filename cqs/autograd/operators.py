@@ -321,7 +321,8 @@ def _read(
         return entry if numbers is None else numbers[entry.popitem()[1]]
 
     options: dict[str, Any] = {"engine": None, "score_mod": None}
-    options |= json.loads(text.translate(_OTHER_QUOTES), object_hook=restored)
+    is_json = text.startswith('{"')  # a saved model may have either quotes
+    options |= json.loads(text if is_json else text.translate(_OTHER_QUOTES), object_hook=restored)
     mask, is_relative = options.pop("rule", mask), options.pop("is_relative", False)
     slopes, offset = options.pop("slopes", None), options.pop("offset", 0)
     changing = Changing(mask, sink_logits, bias if slopes is None else ALiBi(slopes, offset), is_relative)
