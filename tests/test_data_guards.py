@@ -291,3 +291,29 @@ def test_an_old_lse_lasts_as_long_as_its_output(
     monkeypatch.setattr(NpyOutput, "write", write)
     assert "the disk fails" in cli("run inputs.npz -o out.npy --lse lse.npy --causal --force")[2]
     assert np.array_equal(np.load("out.npy"), old) == Path("lse.npy").exists() == is_kept
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "inputs.npz -o out.npy",
+        "inputs.npz -o out.zarr --workers 7 --causal --offset=-100",
+        "q.npy k.npy v.npy -o out.npy --memory 3MiB --window 20",
+        "q.npy q.npy q.npy -o out.npy --tokens-first",
+    ],
+)
+def test_an_old_lse_is_gone_before_its_output_is_replaced(
+    cli: Run, qkv: Any, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    """The process may be killed at any moment."""
+
+    def result(self: cqs.Tiler, result: Any = cqs.Tiler.result) -> Any:
+        was_there.append(Path("lse.npy").exists())
+        return result(self)
+
+    was_there: list[bool] = []
+    Path("lse.npy").write_text("old")
+    monkeypatch.setattr(cqs.Tiler, "result", result)
+    assert cli(f"run {line} --lse lse.npy --force")[0] == 0
+    assert not was_there[-1]
+    assert np.load("lse.npy").ndim == 2

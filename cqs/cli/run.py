@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
+from math import prod
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -23,7 +24,7 @@ from cqs.cli.summary import moved, plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_json, print_table
 from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
-from cqs.events import Event, TaskDone
+from cqs.events import BytesWritten, Event, TaskDone
 from cqs.jobs.directory import MANIFEST
 from cqs.locks import new_lock
 from cqs.oracle.hints import hints_of_alignment, hints_of_axes
@@ -106,6 +107,7 @@ def command(args: Arguments) -> int:
     with ending_at_once(outputs, args.job), ExitStack() as files:
         write_lse = files.enter_context(_lse_file(plan, targets["lse"])) if "lse" in targets else None
         trace = files.enter_context(_trace_file(targets["trace"])) if "trace" in targets else None
+        old_lse = targets["lse"] if "lse" in targets and targets["lse"].exists() else None
 
         def tell(event: Event) -> None:
             if isinstance(event, TaskDone):  # before its result is saved or merged
@@ -113,6 +115,9 @@ def command(args: Arguments) -> int:
             counts(event)
             if trace is not None:
                 trace(event)
+            if old_lse is not None and isinstance(event, BytesWritten) and _is_written(plan, counts.counters):
+                with suppress(OSError):  # renaming then fails, too, and says why
+                    old_lse.unlink()  # its output is replaced next, and it must not pass for that of the new one
 
         plan = load_kernel(plan, args.quiet)
         with run_bar(is_quiet=args.quiet) as bar:
@@ -225,13 +230,10 @@ def _trace_file(target: Path) -> Iterator[Callable[[Event], None]]:
 @contextmanager
 def _lse_file(plan: Plan, target: Path) -> Iterator[Callable[[npt.NDArray[Any]], None]]:
     """Yield a function that writes the log-sum-exp. The file has its final name only once it is complete."""
-    p, is_replaced = plan.problem, target.exists()
+    p = plan.problem
     output = NpyOutput.create(target, p.lse_shape, np.dtype(p.accumulator_dtype))
 
     def write(lse: npt.NDArray[Any]) -> None:
-        if is_replaced:
-            with suppress(OSError):  # renaming then fails, too, and says why
-                target.unlink()  # its output is gone; if writing fails, it must not pass for that of the new one
         output.write(None, 0, p.n_heads, lse)
         output.finish()
 
@@ -240,6 +242,11 @@ def _lse_file(plan: Plan, target: Path) -> Iterator[Callable[[npt.NDArray[Any]],
     except BaseException:
         output.abandon()
         raise
+
+
+def _is_written(plan: Plan, counters: Counters) -> bool:
+    """Return whether all rows of the output are written, so that it only lacks its name."""
+    return counters.written == prod(plan.problem.out_shape) * np.dtype(file_dtype(plan.problem)).itemsize
 
 
 def _print(args: Arguments, plan: Plan, targets: dict[str, Path], seconds: float, counters: Counters) -> None:
