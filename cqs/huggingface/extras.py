@@ -24,6 +24,7 @@ _HARMLESS = (
     "shift_labels", "assistant_masks", "input_ids", "mm_token_type_ids", "logits_to_keep", "image_sizes",
 )  # fmt: skip
 _BOUNDS = ("cu_seq_lens_q", "cu_seq_lens_k")  # where packed texts begin, and where the last one ends
+_VIRTUAL = "do not pack texts for prompt or prefix tuning"  # whose virtual tokens all texts would have to see
 
 
 def checked_names(ignore: Any) -> frozenset[str]:
@@ -36,19 +37,23 @@ def checked_names(ignore: Any) -> frozenset[str]:
 def check_extras(module: Any, query: Array, extras: dict[str, Any]) -> None:
     """Refuse tensors that may change attention in a way that cqs does not know, given the queries `(B, H, T, D)`."""
     for name, x in extras.items():
-        if is_tensor(x) and name not in _HARMLESS and not _is_known(name, x, query):
+        if is_tensor(x) and name in _BOUNDS and (is_traced_by_torch() or is_transformed_by_torch()):
+            rule = "be left out in a trace, which would keep its numbers, and in `torch.func`"
+            remedy = "separate packed texts by an `attention_mask` of shape (B, 1, T, S)"
+            raise OptionError.of(name, rule, f"one of {type(module).__name__}", remedy)
+        if is_tensor(x) and name not in _HARMLESS and not _is_known(name, x, module, query):
             rule = "be left out, since it may change attention in a way that cqs does not know"
             remedy = f"if it does not, `register(ignore=[{name!r}])`; else the model needs another implementation"
             raise OptionError.of(name, rule, f"one of {type(module).__name__}", remedy)
 
 
-def _is_known(name: str, x: Array, query: Array) -> bool:
+def _is_known(name: str, x: Array, module: Any, query: Array) -> bool:
     """Whether a tensor has a known name, and also the shape that goes with it: other models may use the same name."""
     B, H, T, _ = query.shape
-    if name in _BOUNDS:  # a graph would keep the numbers of one call
-        return x.ndim == 1 and not (x.is_floating_point() or is_traced_by_torch() or is_transformed_by_torch())
-    if name == "indices":
-        return tuple(x.shape[:-1]) == (B, T) and not x.is_floating_point()
+    if name in _BOUNDS:
+        return x.ndim == 1 and not x.is_floating_point()
+    if name == "indices":  # in other layers they are a part of the batch, such as the likeliest tokens of a teacher
+        return hasattr(module, "indexer") and tuple(x.shape[:-1]) == (B, T) and not x.is_floating_point()
     return name == "sinks" and tuple(x.shape) == (B, H, T, 1)
 
 
@@ -62,11 +67,12 @@ def texts_of(module: Any, extras: dict[str, Any], query: Array, key: Array) -> D
     (B, _, T, _), S = query.shape, key.shape[-2]
     of_queries, of_keys = (_bounds(name, extras.get(name)) for name in _BOUNDS)
     if not _covers(of_queries, B, T):
-        raise _refusal("cu_seq_lens_q", of_queries, B, T, "count padding as a text")
+        raise _refusal("cu_seq_lens_q", of_queries, B, T, f"count padding as a text; {_VIRTUAL}")
     of_rows = [0, *(bisect_right(of_queries, (b + 1) * T) - 1 for b in range(B))]  # which bounds are those of rows
     is_in_step = len(of_keys) == len(of_queries) and all(of_keys[i] == b * S for b, i in enumerate(of_rows))
     if not (is_in_step and _covers(of_keys, B, S)):
-        raise _refusal("cu_seq_lens_k", of_keys, B, S, "give one for each of `cu_seq_lens_q`, and leave out the cache")
+        remedy = f"give one for each of `cu_seq_lens_q`, and leave out the cache; {_VIRTUAL}"
+        raise _refusal("cu_seq_lens_k", of_keys, B, S, remedy)
     lengths = ([np.diff(x[i : j + 1]) for i, j in pairwise(of_rows)] for x in (of_queries, of_keys))
     return Documents(*(x[0] if B == 1 else x for x in lengths))
 
