@@ -223,8 +223,10 @@ def test_what_has_no_gradient_is_refused() -> None:
         attention(x.half()[0, 0, 0], x.half(), x.half())
     with pytest.raises(ShapeError, match="`k` must"):
         attention(x, x[..., :4], x)
-    with pytest.raises(BackendError, match="`q` must"):
-        attention(*[x.to("meta")] * 3)
+    with pytest.raises(ShapeError, match="`k` must"):
+        attention(x.to("meta"), x.to("meta")[..., :4], x.to("meta"))
+    with pytest.raises(BackendError, match="`q` must hold numbers"):
+        attention(x.to("meta"), x, x)
 
 
 def test_a_learned_mask_is_told_to_be_a_bias() -> None:

@@ -24,6 +24,7 @@ CAUSAL = torch.arange(S) <= torch.arange(S - T, S)[:, None]
 def attend(*arguments: Any, has_vocabulary: bool = True, **extras: Any) -> Any:
     cqs.huggingface.register()
     layer = torch.nn.Module()
+    layer.indexer = None  # as in layers that use the selection of an earlier one
     layer.config = SimpleNamespace(vocab_size=100) if has_vocabulary else SimpleNamespace()
     return transformers.AttentionInterface()["cqs"](layer, *arguments, **extras)[0].transpose(1, 2)
 
@@ -74,6 +75,29 @@ def test_a_known_name_with_another_form_is_refused(name: str, x: Any) -> None:
     q, k, v = random((B, H, T, 8), (B, H, S, 8), (B, H, S, 8))
     with pytest.raises(OptionError, match=f"`{name}` must be left out, since it may change attention"):
         attend(q, k, v, None, **{name: x})
+
+
+def test_indices_in_the_batch_of_a_model_without_an_indexer_select_no_keys() -> None:
+    cqs.huggingface.register()
+    given = {"input_ids": torch.arange(T)[None], "indices": torch.zeros(1, T, 3, dtype=torch.long)}
+    with pytest.raises(OptionError, match=r"register\(ignore=\['indices'\]\)"):
+        output(model_of("mistral", UNGROUPED), given, "cqs")
+
+
+def test_asking_for_weights_names_the_way_to_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    (q,), warnings = random((1, H, T, 8)), list[str]()
+    monkeypatch.setattr(transformers.logging.get_logger("transformers.cqs"), "warning_once", warnings.append)
+    attend(q, q, q, None, output_attentions=False)
+    assert not warnings
+    attend(q, q, q, None, output_attentions=True)
+    assert "attention_maps" in warnings[0]
+
+
+def test_a_model_without_numbers_gives_shapes() -> None:
+    cqs.huggingface.register()
+    model = model_of("mistral", UNGROUPED).to("meta")
+    found, expected = (output(model, {"input_ids": torch.arange(T, device="meta")[None]}, x) for x in ("cqs", "sdpa"))
+    assert (found.shape, found.dtype, found.device) == (expected.shape, expected.dtype, expected.device)
 
 
 def test_an_unknown_tensor_is_ignored_if_the_caller_says_so() -> None:
@@ -171,8 +195,18 @@ def test_bounds_do_not_become_constants_of_a_graph() -> None:
     from torch.fx.experimental.proxy_tensor import make_fx
 
     (q,) = random((1, H, T, 8))
-    with pytest.raises(OptionError, match="`cu_seq_lens_q` must be left out"):
+    with pytest.raises(OptionError, match="`cu_seq_lens_q` must be left out in a trace"):
         make_fx(lambda q, at: attend(q, q, q, None, cu_seq_lens_q=at, cu_seq_lens_k=at))(q, torch.tensor([0, 3, T]))
+
+
+def test_a_mask_separates_packed_texts_in_a_transform() -> None:
+    cqs.huggingface.register()
+    model, tokens = model_of("mistral", UNGROUPED), torch.arange(T)[None]
+    mask = torch.block_diag(torch.ones(3, 3), torch.ones(4, 4)).tril().bool()[None, None]
+    expected = output(model, {"input_ids": tokens, **bounds_of([0, 3, T], [0, 3, T])}, "cqs")
+    with pytest.raises(OptionError, match="an `attention_mask` of shape"):
+        torch.vmap(lambda x: model(x, **bounds_of([0, 3, T], [0, 3, T]))[0])(tokens[None])
+    torch.testing.assert_close(torch.vmap(lambda x: model(x, attention_mask=mask)[0])(tokens[None])[0], expected)
 
 
 @pytest.mark.parametrize("ignore", ["sizes", None, [3]])

@@ -1,5 +1,6 @@
 """`cqs.autograd.scaled_dot_product_attention` takes the place of PyTorch's function, which is the oracle here."""
 
+import pickle
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -192,6 +193,26 @@ def test_a_replacement_that_has_ended_is_refused() -> None:
         pass
     with pytest.raises(OptionError, match="must serve a single `with`"), replacement:
         pass
+
+
+def test_a_pickle_of_the_replacement_stands_for_the_function_that_is_in_place() -> None:
+    with replace_sdpa():
+        held = torch.nn.functional.scaled_dot_product_attention
+        pickled = pickle.dumps(held)
+        assert pickle.loads(pickled) is held
+    assert pickle.loads(pickled) is theirs
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("kind", [None, torch.bool, float])
+def test_meta_tensors_get_the_shapes_of_pytorch(dtype: Any, kind: Any) -> None:
+    shapes = (2, 4, 5, 8), (2, 2, 7, 8), (2, 2, 7, 3)
+    inputs = [torch.empty(shape, dtype=dtype, device="meta", requires_grad=True) for shape in shapes]
+    of_mask = {"dtype": dtype, "requires_grad": True} if kind is float else {"dtype": kind}
+    inputs.append(None if kind is None else torch.empty(5, 7, device="meta", **of_mask))
+    results = (with_gradients(attend(*inputs, 0.1, enable_gqa=True), inputs) for attend in (ours, theirs))
+    found, expected = ([(x.shape, x.dtype, x.device) for x in some] for some in results)
+    assert found == expected
 
 
 def test_blocks_may_end_in_the_order_in_which_they_began_as_in_two_threads() -> None:

@@ -84,7 +84,7 @@ def attention(
     ----------
     q, k, v : tensor, `(*B, H, T, D)`, `(*B, G, S, D)` and `(*B, G, S, E)`
         Queries, keys and values, each of which may require gradients. Under `torch.autocast` they are converted to its
-        dtype, as in PyTorch.
+        dtype, as in PyTorch. On the device "meta", results have only shapes, and masks and options are not checked.
     workers, memory, mask, is_causal, scale, softcap, bias, sink_logits, engine, strategy
         As in `cqs.attention`. `memory` is the limit for each pass, without what is saved between them. It does not
         count the output of 16-bit tensors and its copy in float32, nor what dropout adds: up to three arrays like the
@@ -166,6 +166,11 @@ def _attention(
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)
+    if q.is_meta and k.is_meta and v.is_meta and score_mod is None:  # only shapes matter, which the operator knows
+        AttentionProblem.of(q, k, v)
+        shaped = _in_graph(q, k, v, bias=bias, sink_logits=sink_logits, return_lse=return_lse)
+        if shaped is not None:
+            return shaped
     scale, softcap = (x if isinstance(x, float | None) else deepcopy(x) for x in (scale, softcap))  # arrays may change
     keywords |= {"scale": scale, "softcap": softcap}
     by_tokens = by_tokens and is_better_by_tokens(q, v, memory)

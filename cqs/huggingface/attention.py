@@ -25,6 +25,7 @@ __all__ = ["register"]
 
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
+_NO_WEIGHTS = "cqs returns nothing for `output_attentions=True`; use `cqs.huggingface.attention_maps`, or 'eager'"
 # Layers that count as causal by mistake, in some versions. Their own attention hides nothing if they get no mask.
 _NOT_CAUSAL = ("BridgeTowerSelfAttention", "ChineseCLIPVisionAttention", "MllamaTextCrossAttention")
 
@@ -114,6 +115,8 @@ def _attention(
             key, value = (x.expand(query.shape[0], -1, -1, -1) for x in (key, value))
         extras = {name: x for name, x in extras.items() if name not in ignored}
         check_extras(module, query, extras)
+        if extras.get("output_attentions"):
+            import_module("transformers").logging.get_logger("transformers.cqs").warning_once(_NO_WEIGHTS)
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)
         check_batch(mask, query.shape[0])
@@ -127,7 +130,7 @@ def _attention(
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)
         score_arrays = {"bias": bias, "sink_logits": s_aux}
-        if dropout > 0 or is_traced_by_torch() or is_differentiated(query, key, value, bias, s_aux):
+        if dropout > 0 or query.is_meta or is_traced_by_torch() or is_differentiated(query, key, value, bias, s_aux):
             attend: Callable[..., tuple[Array, Array]] = partial(attention_by_tokens, dropout_p=dropout)
         else:
             by_tokens = is_better_by_tokens(query, value, options.get("memory"))
