@@ -230,7 +230,7 @@ def test_an_interrupt_while_the_output_is_created_leaves_nothing(
 def test_a_forked_child_keeps_a_file_with_the_number_of_an_earlier_output(tmp_path: Path) -> None:
     script = """
 import os, pathlib
-from cqs.sources.files import hold
+from cqs.sources.unfinished import hold
 number = hold(pathlib.Path("out.npy"))
 os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT), number)
 os.wait() if os.fork() else os.write(number, b"kept")

@@ -18,7 +18,7 @@ from cqs.engines import LocalEngine
 from cqs.errors import OptionError, SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
-from cqs.sources.files import hold, release
+from cqs.sources.unfinished import hold, release
 from cqs.testing import assert_exact
 from cqs.worker import Worker
 

@@ -21,7 +21,7 @@ from systems import IS_WINDOWS, KILL_SELF, KILLED, link, needs_unix
 import cqs
 from cqs.errors import BackendError, DTypeError, OptionError, OutputError, ShapeError, SourceError
 from cqs.sources import NpyOutput, ZarrFileOutput, ZarrOutput
-from cqs.sources.files import hold, release
+from cqs.sources.unfinished import hold, release
 from cqs.sources.zarr_output import output_chunks
 
 RNG = np.random.default_rng(0)
@@ -313,7 +313,7 @@ def test_a_child_of_a_killed_run_does_not_keep_its_output(tmp_path: Path) -> Non
     code = """
 import os, signal, time
 from pathlib import Path
-from cqs.sources.files import hold
+from cqs.sources.unfinished import hold
 hold(Path("out.npy").absolute())
 end, start = os.pipe()
 child = os.fork()

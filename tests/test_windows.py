@@ -21,9 +21,9 @@ from systems import IS_WINDOWS
 import cqs
 from cqs.cli.files import read_array
 from cqs.errors import OptionError, OutputError
-from cqs.sources.files import rename
 from cqs.sources.npy_output import NpyOutput
 from cqs.sources.overlap import is_same_file
+from cqs.sources.unfinished import rename
 from cqs.testing import assert_exact
 
 X = np.random.default_rng(0).standard_normal((2, 600, 8)).astype(np.float32)
@@ -91,7 +91,8 @@ def _windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "_use_fd_functions", False)
     monkeypatch.setattr(shutil, "_rmtree_impl", shutil._rmtree_unsafe, raising=False)  # since Python 3.13
     monkeypatch.setitem(sys.modules, "msvcrt", SimpleNamespace(LK_NBLCK=2, locking=lock))
-    monkeypatch.setattr("cqs.sources.files._IS_WINDOWS", True)
+    for module in ("files", "unfinished"):
+        monkeypatch.setattr(f"cqs.sources.{module}._IS_WINDOWS", True)
 
 
 def test_files_are_read_and_written(tmp_path: Path) -> None:
@@ -161,7 +162,7 @@ def test_a_run_that_waits_to_rename_its_output_still_holds_it(tmp_path: Path, mo
         refused.append(target)
         rename(unfinished, target)
 
-    monkeypatch.setattr("cqs.sources.files.rename", waiting)
+    monkeypatch.setattr("cqs.sources.unfinished.rename", waiting)
     assert_exact(np.array(cqs.attention(X, X, X, out=path)), X, X, X)
     assert refused == [path]
 

@@ -20,9 +20,10 @@ from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError
 from cqs.sources.damage import remedy_for_damage
-from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle, unfinished_of
+from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle
 from cqs.sources.npy import read_header
 from cqs.sources.overlap import is_in
+from cqs.sources.unfinished import unfinished_of
 from cqs.units import format_bytes, shortened
 
 __all__ = [

@@ -31,10 +31,11 @@ from cqs.oracle.hints import hints_of_alignment, hints_of_axes
 from cqs.progress import run_bar
 from cqs.schedule import Plan
 from cqs.sources import NOWHERE, NpyOutput
-from cqs.sources.files import size_of, unfinished_of
+from cqs.sources.files import size_of
 from cqs.sources.opening import file_dtype
 from cqs.sources.overlap import is_in
 from cqs.sources.tokens_first import TokensFirst
+from cqs.sources.unfinished import unfinished_of
 from cqs.trace import Counters, Recorder, TraceFile
 from cqs.units import format_bytes, format_count, format_seconds, plural
 

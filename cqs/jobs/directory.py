@@ -15,7 +15,8 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import is_there, refuse_url, size_of, unfinished_of
+from cqs.sources.files import is_there, refuse_url, size_of
+from cqs.sources.unfinished import unfinished_of
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
 

@@ -21,7 +21,7 @@ from cqs.errors import OutputError, SourceError
 from cqs.partial import Partial
 from cqs.schedule import Task
 from cqs.sources import byte_parts
-from cqs.sources.files import discard, keep, try_hold
+from cqs.sources.unfinished import discard, keep, try_hold
 from cqs.worker import TaskResult
 
 __all__ = ["is_whole", "read_result", "write_result"]

@@ -10,10 +10,11 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OutputError
-from cqs.sources.files import discard, hold, is_full, keep, reason_of, replaced_error, unfinished_of, write_at
+from cqs.sources.files import is_full, reason_of, write_at
 from cqs.sources.npy import runs
 from cqs.sources.output import byte_parts
 from cqs.sources.pieces import bounds_of
+from cqs.sources.unfinished import discard, hold, keep, replaced_error, unfinished_of
 from cqs.types import HeadIndex
 
 __all__ = ["NpyOutput"]

@@ -16,7 +16,7 @@ from cqs.backend.dlpack import BORROWED_TENSORS
 from cqs.errors import BackendError, OptionError, SourceError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
-from cqs.sources.files import output_path, refuse_pipe, refuse_url, unfinished_of
+from cqs.sources.files import output_path, refuse_pipe, refuse_url
 from cqs.sources.lazy_arrays import refuse_lazy_output
 from cqs.sources.npy import NpyInput
 from cqs.sources.npy_output import NpyOutput
@@ -25,6 +25,7 @@ from cqs.sources.overlap import refuse_shared
 from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of, heads_of_a_token
 from cqs.sources.tokens_first import SwappedOutput, TokensFirst
+from cqs.sources.unfinished import unfinished_of
 from cqs.sources.zarr_output import ZarrFileOutput, ZarrOutput, file_write_bytes, may_replace, output_chunks
 from cqs.sources.zarr_stores import is_zarr, is_zarr_path
 from cqs.sources.zarrs import ZarrInput

@@ -18,12 +18,13 @@ import numpy.typing as npt
 from cqs.backend.interrupts import delayed_interrupts
 from cqs.backend.threads import Threads
 from cqs.errors import OutputError, SourceError
-from cqs.sources.files import hold, reason_of, release, rename, replaced_error, unfinished_of
+from cqs.sources.files import reason_of
 from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
+from cqs.sources.unfinished import hold, release, rename, replaced_error, unfinished_of
 from cqs.sources.zarr_stores import current_of, directory_of, import_zarr, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
