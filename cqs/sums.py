@@ -13,6 +13,7 @@ from cqs.schedule import Group, HeadBlock, Strip
 from cqs.schedule.memory import UNSEEN_BYTES
 from cqs.schedule.settings import RUN_RESULTS
 from cqs.schedule.task import even_cuts
+from cqs.sources.files import is_full, reason_of
 from cqs.types import DType, Namespace
 
 __all__ = ["FileSums", "MemorySums", "OutputSums", "Sums", "SumsInRuns"]
@@ -242,8 +243,8 @@ class FileSums:
         return Partial(out.reshape(shape), lse.reshape(shape[:-1]), rest.reshape(shape[:-1]))
 
     def _write(self, rows: range, partial: Partial) -> None:
-        self._file.seek(self._place(rows))
         try:
+            self._file.seek(self._place(rows))
             for array in (partial.out, partial.lse, partial.rest):
                 view = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
                 while view:
@@ -252,9 +253,8 @@ class FileSums:
             raise self._failed(error) from None
 
     def _failed(self, error: OSError) -> OutputError:
-        return OutputError(
-            f"sums cannot be written to a scratch file in {self._directory}: {error.strerror}; free some space"
-        )
+        reason = f"{error.strerror}; free some space" if is_full(error) else reason_of(error)
+        return OutputError(f"sums cannot be written to a scratch file in {self._directory}: {reason}")
 
     def _place(self, rows: range) -> int:
         return rows.start * self._size(range(1))

@@ -3,7 +3,6 @@
 import errno
 import os
 import re
-import shutil
 import time
 import uuid
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import is_there, refuse_url, size_of
+from cqs.sources.files import free_bytes, is_there, refuse_url, size_of
 from cqs.sources.unfinished import unfinished_of
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
@@ -58,7 +57,7 @@ class JobDirectory:
         object.__setattr__(self, "path", path)
 
     def check_place(self) -> None:
-        """Raise an `OptionError` if the path is taken by something else, or cannot be created or written to."""
+        """Raise an `OptionError` if the path is taken by something else, or no job can be begun there."""
         path, text = self.path, os.fspath(self.path)
         if path.exists():
             # in this order, since another run may write the manifest in between
@@ -66,8 +65,13 @@ class JobDirectory:
                 raise OptionError.of("job", "be new, or the directory of a job", text, "choose another name")
         elif not path.parent.is_dir():
             raise OptionError.of("job", "be in a directory that exists", text, f"make {path.parent} first")
-        if not os.access(path if path.exists() else path.parent, os.W_OK | os.X_OK):
-            raise OptionError.of("job", "be where it may be written to", text, "choose another place")
+        if not os.path.exists(self._manifest):  # else all results may be there, and only have to be read
+            self.check_writable()
+
+    def check_writable(self) -> None:
+        """Raise an `OptionError` if results cannot be saved."""
+        if not os.access(self.path if self.path.exists() else self.path.parent, os.W_OK | os.X_OK):
+            raise OptionError.of("job", "be where it may be written to", os.fspath(self.path), "choose another place")
 
     def manifest(self) -> Manifest | None:
         """Return the manifest that `create` has written, or None if there is none yet.
@@ -89,6 +93,7 @@ class JobDirectory:
         except (ValueError, OSError) as error:
             reason = getattr(error, "strerror", None) or error
             remedy = "choose another name, or remove the directory if it holds nothing but a job"
+            remedy = remedy if isinstance(error, ValueError) else "check the disk and your permissions, and run again"
             raise OptionError.of(
                 "job", f"have a {MANIFEST} that can be read", f"{self.path}: {reason}", remedy
             ) from None
@@ -176,7 +181,7 @@ class JobDirectory:
     def check_room(self, n_bytes: int, out: Path | None = None, out_bytes: int = 0) -> None:
         """Raise an `OutputError` unless the disk has `n_bytes` of free space, beside an output if that is on it."""
         place, beside = self.path if self.path.exists() else self.path.parent, ""
-        free = shutil.disk_usage(place).free
+        free = free_bytes(place)
         if out is not None and out.parent.stat().st_dev == place.stat().st_dev:
             taken = size_of(unfinished_of(out))  # left by a killed run, and taken over
             free, beside = max(free + taken - out_bytes, 0), " beside the output"

@@ -131,11 +131,13 @@ class Job:
         Raises
         ------
         OptionError
-            If an input has different numbers, or the other run made a different call.
+            If an input has different numbers, the other run made a different call, or missing results may not be saved.
         OutputError
             If the directory cannot be written to, or the disk has no room for the missing results.
         """
         n_missing, earlier = len(self.missing(range(len(plan)))), self.manifest
+        if n_missing:
+            self.directory.check_writable()
         if plan.is_counted or plan.grain.gap is not None:  # then only the keys are in doubt
             traffic = plan.traffic
             self.directory.check_room(traffic.results * n_missing // max(len(plan), 1), out, traffic.written)

@@ -2,8 +2,7 @@
 
 import hashlib
 import json
-import uuid
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Self
 
 from cqs.errors import CQSError
@@ -32,7 +31,8 @@ class Manifest:
     cut : Cut
         Description of how the plan cuts the problem.
     key : str
-        Unique name of the job. A new job in the same directory gets another key, and does not use results of this one.
+        Name of the job in its results, by default a hash of all that determines them. So machines that begin the same
+        job at once agree on it, also where a mount lets each of them write the manifest.
     """
 
     identity: dict[str, Any]
@@ -40,7 +40,13 @@ class Manifest:
     n_tasks: int
     kernel: str
     cut: Cut
-    key: str = field(default_factory=lambda: uuid.uuid4().hex)
+    key: str = ""
+
+    def __post_init__(self) -> None:
+        if not self.key:
+            numbers = {name: x["sha256"] for name, x in self.inputs.items()}  # each machine has its own fingerprints
+            tasks = {"n_tasks": self.n_tasks, "kernel": self.kernel, "cut": self.cut.to_dict()}
+            object.__setattr__(self, "key", _hash({"identity": self.identity, "inputs": numbers, **tasks})[:32])
 
     def to_json(self) -> str:
         """Return the manifest as JSON."""

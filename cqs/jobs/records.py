@@ -21,6 +21,7 @@ from cqs.errors import OutputError, SourceError
 from cqs.partial import Partial
 from cqs.schedule import Task
 from cqs.sources import byte_parts
+from cqs.sources.files import reason_of
 from cqs.sources.unfinished import discard, keep, try_hold
 from cqs.worker import TaskResult
 
@@ -70,6 +71,8 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
     except OSError as error:
         if error.errno == errno.ESTALE:  # on NFS without locks: a run on another machine has replaced the file
             return 0
+        if error.errno == errno.ESPIPE:  # another run would fail, too
+            raise OutputError(f"{path} cannot be written: {reason_of(error)}") from None
         remedy = "earlier results are safe: check the disk, and run again"
         raise OutputError(f"{path} cannot be written: {error.strerror or error}; {remedy}") from None
     return n_bytes if is_kept else 0

@@ -5,28 +5,35 @@ They also hide differences between systems. Windows reads and writes only at the
 
 import errno
 import os
+import shutil
 import stat
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from cqs.errors import OptionError, SourceError
 from cqs.locks import new_lock
+from cqs.units import format_bytes
 
 __all__ = [
     "Stamp",
     "changed_error",
+    "files_in",
+    "free_bytes",
     "is_full",
     "is_there",
     "output_path",
     "read_at",
+    "reading",
     "reason_of",
+    "refuse_full",
     "refuse_pipe",
     "refuse_url",
     "settle",
     "size_of",
+    "sync",
     "write_at",
 ]
 
@@ -34,6 +41,7 @@ _IS_WINDOWS = os.name == "nt"
 _MOVING = new_lock()  # protects the position of files where there is no `preadv` or `pwrite`
 
 _NO_SPACE = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
+_DISCONNECTED = (errno.ENOTCONN, errno.ECONNABORTED, errno.ETIMEDOUT, errno.EHOSTDOWN)
 _MOST_AT_ONCE = 1 << 30  # bytes of one read or write; macOS refuses 2 GiB or more
 
 
@@ -72,9 +80,35 @@ def changed_error(path: str, change: str) -> SourceError:
     return SourceError(f"{path} changed while it was read: {change}; run again when it is complete")
 
 
+@contextmanager
+def reading(path: str) -> Iterator[None]:
+    """Turn a failure of the disk into a `SourceError` that names the input."""
+    try:
+        yield
+    except SourceError:
+        raise
+    except OSError as error:
+        raise SourceError(f"{path} cannot be read: {error.strerror}; check the disk") from None
+
+
 def is_full(error: OSError) -> bool:
     """Whether an error means that there is no space left for a file."""
     return error.errno in _NO_SPACE
+
+
+def free_bytes(folder: Path) -> int:
+    """Return the free space of a folder's disk. It has no limit if the disk does not tell its size, as some mounts."""
+    with suppress(OSError):
+        usage = shutil.disk_usage(folder)
+        if usage.total > 0:
+            return usage.free
+    return sys.maxsize
+
+
+def refuse_full(folder: Path, n_bytes: int) -> None:
+    """Raise the `OSError` of a full disk if it has less free space than this."""
+    if (free := free_bytes(folder)) < n_bytes:
+        raise OSError(errno.ENOSPC, f"{format_bytes(n_bytes)} are needed, and {format_bytes(free)} are free")
 
 
 def reason_of(error: OSError) -> str:
@@ -85,6 +119,8 @@ def reason_of(error: OSError) -> str:
         return f"the disk is full ({error.strerror}); free some space or choose another path"
     if error.errno == errno.ESPIPE:  # as in some mounts of object stores
         return "its file system only writes files from start to end; choose a path on a local disk, and copy it"
+    if error.errno in _DISCONNECTED:
+        return f"{error.strerror}; check that its file system is mounted, and run again"
     if _IS_WINDOWS and isinstance(error, PermissionError):
         return f"{error.strerror}; if an earlier result still maps it, `del` that array, or choose another path"
     return f"{error.strerror or error}; choose another path"
@@ -145,6 +181,24 @@ def is_there(path: Path) -> bool:
 def size_of(path: Path) -> int:
     """Return the bytes of a file, or of all files in a directory; 0 if there is none."""
     return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+
+
+def files_in(directory: Path) -> Iterator[Path]:
+    """Yield the files of a directory, including those of subdirectories."""
+    return (Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
+
+
+def sync(files: Iterable[Path]) -> int:
+    """Wait until files are on disk, and return their number."""
+    n_files = 0
+    for file in files:
+        descriptor = os.open(file, os.O_RDWR if _IS_WINDOWS else os.O_RDONLY)  # as Windows and buckets require
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        n_files += 1
+    return n_files
 
 
 def read_at(file: Any, buffer: memoryview, offset: int) -> int:

@@ -9,6 +9,7 @@ import os
 import platform
 import weakref
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -23,7 +24,7 @@ from cqs.backend.arrays import dtype_of
 from cqs.caching import lazy_property
 from cqs.errors import SourceError
 from cqs.sources.damage import remedy_for_damage
-from cqs.sources.files import Stamp, changed_error, read_at, settle
+from cqs.sources.files import Stamp, changed_error, read_at, reading, settle
 from cqs.sources.on_disk import absolute, native
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
@@ -88,12 +89,13 @@ class NpyInput:
         """
         bounds = bounds_of(self.shape, lead, start, stop)
         rows = np.empty(shape_read(bounds, lead), self.dtype)
-        if rows.size:
-            (n_rows, firsts), row_bytes = runs(self.shape, bounds), self.shape[-1] * self.dtype.itemsize
-            flat, size = rows.reshape(-1).view(np.uint8).data, n_rows * row_bytes
-            for i, first in enumerate(firsts):
-                self._read_into(flat[i * size : (i + 1) * size], self._offset + first * row_bytes)
-        stamp = Stamp.of(self._file.fileno())
+        with reading(self.path):
+            if rows.size:
+                (n_rows, firsts), row_bytes = runs(self.shape, bounds), self.shape[-1] * self.dtype.itemsize
+                flat, size = rows.reshape(-1).view(np.uint8).data, n_rows * row_bytes
+                for i, first in enumerate(firsts):
+                    self._read_into(flat[i * size : (i + 1) * size], self._offset + first * row_bytes)
+            stamp = Stamp.of(self._file.fileno())
         if stamp != self.stamp:
             raise changed_error(self.path, self.stamp.difference(stamp))
         return rows if self._is_native else rows.byteswap(inplace=True)
@@ -104,7 +106,8 @@ class NpyInput:
 
     def close(self) -> None:
         """Close the file."""
-        self._file.close()
+        with suppress(OSError):  # of a mount that is gone; nothing was written
+            self._file.close()
 
     def _check_size(self) -> None:
         needed, size = self._offset + prod(self.shape) * self.dtype.itemsize, self.stamp.size
@@ -117,10 +120,7 @@ class NpyInput:
 
     def _read_into(self, buffer: memoryview, offset: int) -> None:
         while buffer:
-            try:
-                n = read_at(self._file, buffer, offset)
-            except OSError as error:
-                raise SourceError(f"{self.path} cannot be read: {error.strerror}; check the disk") from None
+            n = read_at(self._file, buffer, offset)
             if n == 0:
                 raise changed_error(self.path, "it was cut off")
             buffer, offset = buffer[n:], offset + n

@@ -1,5 +1,6 @@
 """A `.npy` file as output, which gets its final name when it is complete."""
 
+import io
 import os
 from dataclasses import dataclass
 from math import prod
@@ -10,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import OutputError
-from cqs.sources.files import is_full, reason_of, write_at
+from cqs.sources.files import is_full, reason_of, refuse_full, write_at
 from cqs.sources.npy import runs
 from cqs.sources.output import byte_parts
 from cqs.sources.pieces import bounds_of
@@ -36,14 +37,15 @@ class NpyOutput:
     Notes
     -----
     The unfinished file is locked, so a second run cannot write the same output. If a run is killed, the next one takes
-    over its unfinished file, and removes it if it fails itself.
+    over its unfinished file, and removes it if it fails itself. The header is written last, so no program takes an
+    incomplete file for an array, whatever its name.
     """
 
     path: Path
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
     _file: Any
-    _offset: int
+    _header: bytes
     _replaces: bool
 
     @classmethod
@@ -56,20 +58,19 @@ class NpyOutput:
             If the file cannot be written, the disk has no room for it, or another run is writing it.
         """
         target, dtype = Path(os.path.realpath(path)), np.dtype(dtype)
-        header = {"descr": np.lib.format.dtype_to_descr(dtype), "fortran_order": False, "shape": shape}
+        header, n_bytes = _header_of(shape, dtype), prod(shape) * dtype.itemsize
         file = os.fdopen(hold(target), "r+b", buffering=0)  # closed by `finish` or `abandon`
         try:
             file.truncate(0)
-            np.lib.format.write_array_header_2_0(file, header)
-            offset = file.tell()
-            _claim(file, offset, prod(shape) * dtype.itemsize)
+            refuse_full(target.parent, len(header) + n_bytes)
+            _claim(file, len(header) + n_bytes)
         except OSError as error:
             discard(file, target)
             raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
         except BaseException:  # such as Ctrl-C, since reserving space may take long
             discard(file, target)
             raise
-        return cls(target, shape, dtype, file, offset, os.path.exists(target))
+        return cls(target, shape, dtype, file, header, os.path.exists(target))
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write some rows, of some heads or all heads. If they must be copied first, this is done in small parts.
@@ -85,7 +86,7 @@ class NpyOutput:
         n_rows, firsts = runs(self.shape, bounds_of(self.shape, lead, start, stop), joins=is_contiguous)
         rows = rows.reshape(-1, n_rows, width) if is_contiguous else rows
         for first, place in zip(firsts, np.ndindex(*rows.shape[:-2]), strict=True):
-            offset = self._offset + first * width * self.dtype.itemsize
+            offset = len(self._header) + first * width * self.dtype.itemsize
             for part in byte_parts(rows[place], self.dtype):
                 self._write_from(part, offset)
                 offset += len(part)
@@ -100,8 +101,12 @@ class NpyOutput:
             something else has taken the name meanwhile, it is kept.
         """
         try:
+            self._write_from(memoryview(self._header), 0)
             os.fsync(self._file.fileno())
-            is_kept = keep(self._file, self.path, self._replaces)
+            is_kept = keep(self._file, self.path, self._replaces, self._header)
+        except OutputError:
+            self.abandon()
+            raise
         except OSError as error:
             is_complete = self._file.closed  # only its name is wrong
             self.abandon()
@@ -111,7 +116,10 @@ class NpyOutput:
             raise replaced_error(self.path)
         if 0 in self.shape:
             return np.empty(self.shape, self.dtype)
-        finished: npt.NDArray[Any] = np.load(self.path, mmap_mode="r")
+        try:
+            finished: npt.NDArray[Any] = np.load(self.path, mmap_mode="r")
+        except (ValueError, EOFError):  # another run began between the last check and the renaming
+            raise replaced_error(self.path) from None
         return finished
 
     def abandon(self) -> None:
@@ -128,14 +136,31 @@ class NpyOutput:
             buffer, offset = buffer[n:], offset + n
 
 
-def _claim(file: Any, offset: int, n_bytes: int) -> None:
-    """Extend a file that ends at `offset`, and reserve disk space for it if the file system supports that."""
-    if not n_bytes:
+def _header_of(shape: tuple[int, ...], dtype: np.dtype[Any]) -> bytes:
+    header, descr = io.BytesIO(), np.lib.format.dtype_to_descr(dtype)
+    np.lib.format.write_array_header_2_0(header, {"descr": descr, "fortran_order": False, "shape": shape})
+    return header.getvalue()
+
+
+def _claim(file: Any, n_bytes: int) -> None:
+    """Extend an empty file, and reserve disk space for it if the file system supports that.
+
+    Elsewhere glibc would write a byte to each block, which takes a mounted bucket a second for each MiB. It does not do
+    that to a file that is open for appending; see posix_fallocate(3).
+    """
+    write_at(file, memoryview(b"\0"), n_bytes - 1)  # on Windows, `ftruncate` would write zeros everywhere
+    if not hasattr(os, "posix_fallocate"):
         return
-    write_at(file, memoryview(b"\0"), offset + n_bytes - 1)  # on Windows, `ftruncate` would write zeros everywhere
-    if hasattr(os, "posix_fallocate"):
-        try:
-            os.posix_fallocate(file.fileno(), 0, offset + n_bytes)
-        except OSError as error:
-            if is_full(error):  # other errors mean that it is not supported
-                raise
+    try:
+        from fcntl import F_GETFL, F_SETFL, fcntl
+    except ImportError:  # in JupyterLite, where `fcntl` is empty
+        return
+    flags = fcntl(file, F_GETFL)
+    try:
+        fcntl(file, F_SETFL, flags | os.O_APPEND)
+        os.posix_fallocate(file.fileno(), 0, n_bytes)
+    except OSError as error:
+        if is_full(error):  # other errors mean that it is not supported
+            raise
+    finally:
+        fcntl(file, F_SETFL, flags)

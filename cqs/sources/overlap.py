@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import chain, product
 from pathlib import Path
 from typing import Any
@@ -129,7 +130,17 @@ def is_in(place: Path, target: Path) -> bool:
 
 
 def is_same_file(one: Path, other: Path) -> bool:
-    """Do what `Path.samefile` does, but compare paths if Windows gives a file the number 0, which means unknown."""
-    if one.stat().st_ino and other.stat().st_ino:
-        return one.samefile(other)
-    return Path(os.path.realpath(one)) == Path(os.path.realpath(other))
+    """Do what `Path.samefile` does, also where inodes do not tell: Windows may give a file the number 0."""
+    if one.stat().st_ino and other.stat().st_ino and one.samefile(other):
+        return True
+    return _are_spellings(Path(os.path.realpath(one)), Path(os.path.realpath(other)))
+
+
+def _are_spellings(one: Path, other: Path) -> bool:
+    """Whether two existing paths differ at most in a case that their file system ignores. FUSE gives each an inode."""
+    if str(one).casefold() != str(other).casefold():
+        return False
+    steps = zip((one, *one.parents), (other, *other.parents), strict=True)
+    with suppress(OSError):  # of a folder that may not be listed
+        return not any(a.name != b.name and {a.name, b.name} <= set(os.listdir(a.parent)) for a, b in steps)
+    return False

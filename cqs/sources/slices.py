@@ -14,7 +14,7 @@ from array_api_compat import is_dask_array
 from cqs.caching import lazy_property
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
-from cqs.sources.files import Stamp, changed_error
+from cqs.sources.files import Stamp, changed_error, reading
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
 from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
@@ -159,7 +159,9 @@ class SliceInput(OnDisk):
         if np.ma.is_masked(block):
             remedy = "fill them, and hide them by a `mask`"
             raise SourceError(f"`{self.name}` has missing values among tokens {start}..{stop - 1}; {remedy}")
-        if self._stamp is not None and self._stamp != (stamp := stamp_of(dataset_of(self.array))):
+        with reading(f"`{self.name}`"):
+            stamp = self._stamp and stamp_of(dataset_of(self.array))
+        if self._stamp is not None and self._stamp != stamp:
             change = "it was opened again" if stamp is None else self._stamp.difference(stamp)
             raise _changed(self.name, dataset_of(self.array).file.filename, change)
         return rows

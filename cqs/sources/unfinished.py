@@ -145,16 +145,17 @@ def release(descriptor: int, target: Path) -> None:
     _unlock(target)
 
 
-def keep(file: Any, target: Path, replaces: bool = True) -> bool:
+def keep(file: Any, target: Path, replaces: bool = True, head: bytes = b"") -> bool:
     """Rename the unfinished file of an output to its final name, and close it. If that fails, it keeps its name.
 
     Unless it `replaces` one, a file that has the final name raises a `FileExistsError`.
 
     Return False, and keep nothing, if the file was removed or replaced. Another run does so only where locks have no
-    effect: some file systems of clusters have none, or only between processes of the same machine.
+    effect: some file systems of clusters have none, or only between processes of the same machine. Mounts by
+    FUSE even give the other file the same inode, so it is told by lacking the `head`, which only complete ones have.
     """
     with _closed(file, target):
-        if not _is_ours(file, target):
+        if not _is_ours(file, target) or _lacks(unfinished_of(target), head):
             return False
         if not replaces and target.exists():
             raise FileExistsError("something else has taken this name")
@@ -168,8 +169,8 @@ def rename(path: Path, target: Path) -> None:
 
 
 def discard(file: Any, target: Path) -> None:
-    """Remove the unfinished file of an output, and close it."""
-    with _closed(file, target):
+    """Remove the unfinished file of an output, and close it. If the disk fails, an earlier error has said so."""
+    with suppress(OSError), _closed(file, target):
         if _is_ours(file, target):
             unfinished_of(target).unlink(missing_ok=True)
 
@@ -183,8 +184,10 @@ def _closed(file: Any, target: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        file.close()
-        _unlock(target)
+        try:
+            file.close()  # where network file systems report failed writes
+        finally:
+            _unlock(target)
 
 
 def _patiently(call: Callable[[], Result]) -> Result:
@@ -214,6 +217,14 @@ def _unlock(target: Path) -> None:
 
 def _is_ours(file: Any, target: Path) -> bool:
     return _IS_WINDOWS or _is_at(unfinished_of(target), file.fileno())  # Windows always has locks
+
+
+def _lacks(path: Path, head: bytes) -> bool:
+    """Whether a file is known not to begin with these bytes. On SMB, our own lock keeps us from reading it."""
+    if head:
+        with suppress(OSError), open(path, "rb", buffering=0) as file:
+            return file.read(len(head)) != head
+    return False
 
 
 def _is_at(path: Path, descriptor: int) -> bool:

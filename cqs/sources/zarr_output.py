@@ -18,7 +18,7 @@ import numpy.typing as npt
 from cqs.backend.interrupts import delayed_interrupts
 from cqs.backend.threads import Threads
 from cqs.errors import OutputError, SourceError
-from cqs.sources.files import reason_of
+from cqs.sources.files import files_in, reason_of, refuse_full, sync
 from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
@@ -33,6 +33,7 @@ __all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "may_replace", "o
 
 CHUNK_BYTES = 1 << 20  # bytes per chunk of new arrays
 _LEAST_CHUNK_BYTES = 1 << 18  # up to which short heads share a chunk, since each chunk is a file
+_TORN = "if it is there, it may lack chunks: run again"
 
 
 def output_chunks(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
@@ -250,7 +251,7 @@ class ZarrFileOutput(ZarrOutput):
         BackendError
             If Zarr is missing.
         OutputError
-            If the array cannot be written, or another run is writing it.
+            If the array cannot be written, the disk has no room for it, or another run is writing it.
         """
         zarr, target, dtype = import_zarr(), Path(os.path.realpath(path)), np.dtype(dtype)
         lock, unfinished, run = hold(target, is_directory=True), unfinished_of(target), uuid.uuid4().hex
@@ -259,6 +260,7 @@ class ZarrFileOutput(ZarrOutput):
         try:
             for entry in unfinished.iterdir():  # left by a killed run
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            refuse_full(target.parent, prod(shape) * dtype.itemsize)
             array = zarr.create_array(
                 unfinished,
                 shape=shape,
@@ -289,14 +291,15 @@ class ZarrFileOutput(ZarrOutput):
         ------
         OutputError
             If not all data can be written to the disk. The new array is then removed. If only renaming fails, or
-            something else has taken the name meanwhile, it is kept. An array that existed before is kept in any case.
+            something else has taken the name meanwhile, it is kept. An array that existed before is kept, too,
+            if the file system renames a directory in one step.
         """
         unfinished = unfinished_of(self.path)
         try:
-            _sync(unfinished)
+            n_files = sync(files_in(unfinished))
             self._refuse_foreign()
             self._mark({}, is_complete=True)
-            _sync(unfinished, ["zarr.json"])
+            sync([unfinished / "zarr.json"])
         except OSError as error:
             self.abandon()
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
@@ -304,7 +307,8 @@ class ZarrFileOutput(ZarrOutput):
             with delayed_interrupts():  # for a moment, neither array has the name
                 _replace(unfinished, self.path, self._replaces)
         except OSError as error:
-            remedy = f"the complete output is {unfinished}, and may be renamed"
+            is_whole = sum(1 for _ in files_in(unfinished)) == n_files  # a mounted bucket moves them one by one
+            remedy = f"the complete output is {unfinished}, and may be renamed" if is_whole else _TORN
             raise OutputError(f"{self.path} cannot be written: {error.strerror or error}; {remedy}") from error
         finally:
             release(self._lock.pop(), self.path)
@@ -313,16 +317,19 @@ class ZarrFileOutput(ZarrOutput):
     def abandon(self) -> None:
         """Remove the unfinished array. Do nothing if the output was already finished or abandoned."""
         if self._lock:
-            if self._owner() in (None, self._run):
-                shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
+            with suppress(OutputError):  # if the disk fails, an earlier error has said so
+                if self._owner() in (None, self._run):
+                    shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
             release(self._lock.pop(), self.path)
 
     def _owner(self) -> str | None:
         """Return the run that the unfinished directory belongs to. It is another only where locks have no effect."""
         try:
             return run_of(json.loads((unfinished_of(self.path) / "zarr.json").read_bytes())["attributes"])
-        except (OSError, ValueError, KeyError):
+        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError):
             return None
+        except OSError as error:
+            raise _failed(self.where, error) from error
 
     def _refuse_foreign(self) -> None:
         if self._owner() != self._run:  # Zarr would create the directory again, and read lost chunks as NaN
@@ -337,17 +344,6 @@ def _failed(name: str, error: Exception) -> OutputError:
     return OutputError(f"{name} cannot be written: {reason}")
 
 
-def _sync(directory: Path, names: list[str] | None = None) -> None:
-    """Wait until files of a directory are on disk: those in `names`, or all of them, including subdirectories."""
-    files = (Path(folder, name) for folder, _, file_names in os.walk(directory) for name in file_names)
-    for file in files if names is None else (directory / name for name in names):
-        descriptor = os.open(file, os.O_RDWR)  # Windows syncs only files that are open for writing
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
-
-
 def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
     """Rename a directory to its final name, replacing an existing array, which is restored if renaming fails."""
     if not target.exists():
@@ -357,7 +353,8 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         raise FileExistsError("something else has taken this name")
     import tempfile  # imported late because it is slow
 
-    old = Path(tempfile.mkdtemp(prefix=f"{target.name}.replaced-", dir=target.parent))
+    # SeaweedFS takes a folder whose name begins with that of another for a part of it
+    old = Path(tempfile.mkdtemp(prefix=f"replaced-{target.name}-", dir=target.parent))
     try:
         rename(target, old / target.name)
         rename(unfinished, target)

@@ -8,6 +8,7 @@ import hashlib
 import io
 import os
 import platform
+import re
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -18,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import SourceError
-from cqs.sources.files import Stamp, changed_error
+from cqs.sources.files import Stamp, changed_error, reading
 from cqs.sources.on_disk import OnDisk, absolute, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
 from cqs.sources.zarr_stores import (
@@ -37,6 +38,7 @@ __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of
 _AT_ONCE, _MOST_AT_ONCE = 512 << 10, 4  # most bytes, and number, of small chunks to read together; by far the fastest
 A_CHUNK = 24_000  # bytes of Python objects for each chunk that is read or written
 A_FILE = io.DEFAULT_BUFFER_SIZE  # buffer of a file that is written, or read in parts; 128 KiB since Python 3.14
+_CHUNK_NAME = re.compile(r"(c\.)?[0-9][0-9.]*")
 _INDEX_BYTES = 100  # bytes of the index for each chunk of a shard
 _INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is decoded as a whole
 # Peak memory of reading a chunk, and of writing part of one, as multiples of its size. The figures are measured, and
@@ -152,7 +154,7 @@ class ZarrInput(OnDisk):
     -----
     Changes are detected if the array is in a local directory: no file that is read may be newer than the newest file
     was at the first read or fingerprint, nor may the directory be replaced. A chunk without a file holds the fill
-    value.
+    value, unless all chunks had one then.
     """
 
     array: Any
@@ -233,7 +235,8 @@ class ZarrInput(OnDisk):
 
         bounds = bounds_of(self.shape, lead, start, stop)
         rows = np.empty([len(axis) for axis in bounds], self.dtype)
-        self._since()
+        with reading(f"`{self.name}`"):
+            self._since()
         self._check_store()
         for in_array, in_rows in pieces(bounds, self.layout.unit, self.layout.n_read) if rows.size else ():
             try:
@@ -242,11 +245,12 @@ class ZarrInput(OnDisk):
                 raise
             except Exception as error:  # codecs and stores raise errors of any type
                 region = ", ".join(f"{axis.start}:{axis.stop}" for axis in in_array)
-                remedy = "run again" if directory_of(self.array) is None else "write it again"
+                remedy = "write it again" if _is_damage(error, self.array) else "run again"
                 raise SourceError(
                     f"`{self.name}` cannot be read at [{region}]: {reason_in(error)}; {remedy}"
                 ) from error
-            self._check_files(in_array)
+            with reading(f"`{self.name}`"):
+                self._check_files(in_array)
         return rows.reshape(shape_read(bounds, lead))
 
     def files(self) -> dict[str, Any] | None:
@@ -283,7 +287,7 @@ class ZarrInput(OnDisk):
     def _since(self) -> None:
         directory = directory_of(self.array)
         if self._before is None and directory is not None:
-            found = _Before(max(_mtimes(directory), default=0), _stamp(directory))
+            found = _Before(*_survey(directory), _stamp(directory), _stamp_of_metadata(directory))
             self._before = self._before or found  # another thread may have begun to read meanwhile
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
@@ -291,11 +295,12 @@ class ZarrInput(OnDisk):
         if directory is None:
             return
         assert self._before is not None
-        now, (newest, then) = _stamp(directory), self._before
+        now, (newest, _, then, metadata) = _stamp(directory), self._before
         if now is None:
             reason = f"there is no {directory} on {platform.node()}"
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
-        if then is not None and _is_replaced(then, now):
+        # mounted buckets make up the stamps of directories, so the metadata must have changed, too
+        if then is not None and _is_replaced(then, now) and (not metadata or metadata != _stamp_of_metadata(directory)):
             raise changed_error(f"`{self.name}`", f"{directory} was replaced")
         numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
         for place in product(*numbers):
@@ -304,17 +309,26 @@ class ZarrInput(OnDisk):
             while not folder.exists() and folder != directory:  # chunks that hold only the fill value have no file
                 folder = folder.parent
             changed = _mtime(file)
+            is_lost = not changed and self._has_lost_chunks(directory)
             if not changed or folder != directory:  # where version 2 has files next to the attributes, these may be set
                 changed = max(changed, _mtime(folder))
-            if changed > newest:
+            if is_lost or changed > newest:
                 raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
+
+    def _has_lost_chunks(self, directory: Path) -> bool:
+        """Whether all chunks had a file, and fewer have one now. In mounted buckets, the time of a folder hides it."""
+        assert self._before is not None
+        n_chunks = prod(-(-n // size) for n, size in zip(self.shape, self.layout.files, strict=True))
+        return self._before.n_chunks >= n_chunks and _survey(directory)[1] < self._before.n_chunks
 
 
 class _Before(NamedTuple):
-    """An array before it is read: when a file of it was last changed, and the stamp of its directory, if known."""
+    """An array before it is read: the result of `_survey`, and the stamps of its directory and metadata, if known."""
 
     newest_ns: int
+    n_chunks: int
     directory: Stamp | None
+    metadata: Stamp | None
 
 
 def _is_replaced(then: Stamp, now: Stamp) -> bool:
@@ -322,16 +336,29 @@ def _is_replaced(then: Stamp, now: Stamp) -> bool:
     return now.mtime_ns < then.mtime_ns or (now.mtime_ns > then.mtime_ns and now.inode != then.inode)
 
 
-def _stamp(directory: Path) -> Stamp | None:
+def _is_damage(error: Exception, array: Any) -> bool:
+    """Whether an error is due to the contents of local files. Codecs may raise an `OSError`, but without a number."""
+    return directory_of(array) is not None and getattr(error, "errno", None) is None
+
+
+def _stamp(path: Path) -> Stamp | None:
     try:
-        return Stamp.of(directory)
+        return Stamp.of(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
 
 
-def _mtimes(directory: Path) -> Any:
+def _stamp_of_metadata(directory: Path) -> Stamp | None:
+    return _stamp(directory / "zarr.json") or _stamp(directory / ".zarray")
+
+
+def _survey(directory: Path) -> tuple[int, int]:
+    """Return when a file or folder of an array was last changed, and how many files are named like chunks."""
+    newest = n_chunks = 0
     for folder, _, names in os.walk(directory, followlinks=True):
-        yield from map(_mtime, (folder, *(os.path.join(folder, name) for name in names)))
+        newest = max(newest, _mtime(folder), max((_mtime(os.path.join(folder, name)) for name in names), default=0))
+        n_chunks += sum(1 for name in names if _CHUNK_NAME.fullmatch(name))
+    return newest, n_chunks
 
 
 def _mtime(path: str | os.PathLike[str]) -> int:
