@@ -200,6 +200,7 @@ def test_a_run_that_fails_in_the_middle_leaves_nothing(
     assert files(tmp_path) == before
 
 
+@needs_unix
 def test_a_full_disk_is_found_out_at_the_start(
     cli: Run, qkv: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
