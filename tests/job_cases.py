@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -59,3 +60,8 @@ def saved(directory: Path, arrays: Arrays) -> list[Path]:
     for path, array in zip(files(directory), arrays, strict=True):
         np.save(path, array)
     return files(directory)
+
+
+def usage(free: int, reserved: int = 0) -> SimpleNamespace:
+    """Return what `shutil.disk_usage` does for a disk with so many free bytes, and some more for root."""
+    return SimpleNamespace(total=1 << 40, used=(1 << 40) - free - reserved, free=free)

@@ -227,6 +227,8 @@ def test_what_has_no_gradient_is_refused() -> None:
         attention(x.to("meta"), x.to("meta")[..., :4], x.to("meta"))
     with pytest.raises(BackendError, match="`q` must hold numbers"):
         attention(x.to("meta"), x, x)
+    with pytest.raises(BackendError, match="`q` must hold numbers"):
+        attention(*[x.to("meta")] * 3, score_mod=lambda score, *_: score)
 
 
 def test_a_learned_mask_is_told_to_be_a_bias() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from job_cases import Arrays, kept
+from job_cases import Arrays, kept, usage
 from systems import IS_WINDOWS
 
 import cqs
@@ -158,21 +158,19 @@ def test_results_that_cannot_be_read_are_not_removed(qkv: Arrays, job: Path, mon
 
 def test_a_disk_without_room_is_found_out_at_the_start(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     needed = cqs.plan(*qkv, workers=7).traffic.results
-    monkeypatch.setattr("shutil.disk_usage", lambda path: type("Usage", (), {"total": 1 << 40, "free": needed // 2}))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage(needed // 2))
     with pytest.raises(cqs.errors.OutputError, match=r"needs .* for results, .* are free; free some"):
         cqs.attention(*qkv, job=job, workers=7)
     assert not job.exists()
     monkeypatch.undo()
     cqs.work(*qkv, job=job, workers=7, tasks=range(4))
-    monkeypatch.setattr("shutil.disk_usage", lambda path: type("Usage", (), {"total": 1 << 40, "free": needed // 2}))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage(needed // 2))
     cqs.attention(*qkv, job=job)  # only three results are left to write
 
 
 def test_an_output_on_the_same_disk_counts(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     traffic, out = cqs.plan(*qkv, workers=7).traffic, job.parent / "out.npy"
-    monkeypatch.setattr(
-        "shutil.disk_usage", lambda path: type("Usage", (), {"total": 1 << 40, "free": traffic.results})
-    )
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage(traffic.results))
     with pytest.raises(cqs.errors.OutputError, match=r"needs .* for results, .* are free beside the output; free some"):
         cqs.attention(*qkv, job=job, workers=7, out=out)
     assert not job.exists()

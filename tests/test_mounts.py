@@ -3,15 +3,17 @@
 import errno
 import os
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Never
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import zarr
-from job_cases import kept
+from job_cases import kept, usage
 from systems import needs_unix
 
 import cqs
@@ -100,16 +102,26 @@ def test_space_is_not_reserved_by_writing_to_each_block(tmp_path: Path, monkeypa
 
 @pytest.mark.parametrize("name", ["out.npy", "out.zarr"])
 def test_too_little_free_space_is_found_at_the_start(tmp_path: Path, monkeypatch: Any, name: str) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1024))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage(1024))
     with pytest.raises(OutputError, match=r"the disk is full \(.* are needed, and 1.0 KiB are free\)"):
         cqs.attention(X, X, X, out=tmp_path / name, on_event=pytest.fail)
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.parametrize("usage", [lambda _: SimpleNamespace(total=0, free=0), failing(errno.ENOSYS)])
+@needs_unix
+def test_root_may_fill_the_reserved_blocks(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage(0, reserved=1 << 20))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    cqs.attention(X, X, X, out=tmp_path / "out.npy")
+    monkeypatch.setattr(os, "geteuid", lambda: 1)
+    with pytest.raises(OutputError, match="the disk is full"):
+        cqs.attention(X, X, X, out=tmp_path / "out.npy")
+
+
+@pytest.mark.parametrize("tell", [lambda _: SimpleNamespace(total=0, free=0), failing(errno.ENOSYS)])
 @pytest.mark.parametrize("name", ["out.npy", "out.zarr"])
-def test_a_disk_that_does_not_tell_its_size_is_not_full(job: Path, monkeypatch: Any, name: str, usage: Any) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", usage)
+def test_a_disk_that_does_not_tell_its_size_is_not_full(job: Path, monkeypatch: Any, name: str, tell: Any) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", tell)
     cqs.attention(X, X, X, out=job.with_name(name), job=job)
 
 
@@ -141,6 +153,28 @@ def test_a_folder_whose_time_is_forgotten_was_not_replaced(tmp_path: Path, versi
     (v := open_input("v", path)).read(None, 0, 20)
     os.utime(path, (1e9, 1e9))
     assert np.array_equal(v.read(None, 0, 60), X)
+
+
+@needs_unix
+def test_an_array_that_is_restored_with_its_times_was_replaced(tmp_path: Path) -> None:
+    array = zarr.create_array(path := tmp_path / "v", data=-X, zarr_format=2)
+    stop_the_clock(path)
+    shutil.copytree(path, tmp_path / "backup")
+    array[...] = X
+    (v := open_input("v", path)).read(None, 0, 20)
+    time.sleep(0.02)  # the clock of files is coarse
+    shutil.copytree(tmp_path / "backup", path, dirs_exist_ok=True)
+    with pytest.raises(SourceError, match="was replaced"):
+        v.read(None, 20, 60)
+
+
+def test_files_beyond_an_array_are_not_counted_for_each_chunk_that_it_lacks(tmp_path: Path) -> None:
+    zarr.create_array(path := tmp_path / "v", shape=X.shape, dtype=X.dtype, chunks=(1, 20, 4))
+    for n in range(90, 99):
+        (path / str(n)).touch()
+    with patch("os.walk", wraps=os.walk) as walk:
+        assert not open_input("v", path).read(None, 0, 60).any()
+    assert walk.call_count == 2
 
 
 def test_an_array_that_was_moved_in_part_is_not_called_complete(tmp_path: Path, monkeypatch: Any) -> None:

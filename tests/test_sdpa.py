@@ -1,6 +1,5 @@
 """`cqs.autograd.scaled_dot_product_attention` takes the place of PyTorch's function, which is the oracle here."""
 
-import pickle
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -193,14 +192,6 @@ def test_a_replacement_that_has_ended_is_refused() -> None:
         pass
     with pytest.raises(OptionError, match="must serve a single `with`"), replacement:
         pass
-
-
-def test_a_pickle_of_the_replacement_stands_for_the_function_that_is_in_place() -> None:
-    with replace_sdpa():
-        held = torch.nn.functional.scaled_dot_product_attention
-        pickled = pickle.dumps(held)
-        assert pickle.loads(pickled) is held
-    assert pickle.loads(pickled) is theirs
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

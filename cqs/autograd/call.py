@@ -84,7 +84,8 @@ def attention(
     ----------
     q, k, v : tensor, `(*B, H, T, D)`, `(*B, G, S, D)` and `(*B, G, S, E)`
         Queries, keys and values, each of which may require gradients. Under `torch.autocast` they are converted to its
-        dtype, as in PyTorch. On the device "meta", results have only shapes, and masks and options are not checked.
+        dtype, as in PyTorch. On the device "meta", results have only shapes: masks and options are not checked, and a
+        `score_mod` is refused.
     workers, memory, mask, is_causal, scale, softcap, bias, sink_logits, engine, strategy
         As in `cqs.attention`. `memory` is the limit for each pass, without what is saved between them. It does not
         count the output of 16-bit tensors and its copy in float32, nor what dropout adds: up to three arrays like the
@@ -166,7 +167,7 @@ def _attention(
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)
-    if q.is_meta and k.is_meta and v.is_meta and score_mod is None:  # only shapes matter, which the operator knows
+    if q.is_meta and k.is_meta and v.is_meta:  # only shapes matter, which the operator knows
         AttentionProblem.of(q, k, v)
         shaped = _in_graph(q, k, v, bias=bias, sink_logits=sink_logits, return_lse=return_lse)
         if shaped is not None:
@@ -214,7 +215,7 @@ def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, 
         if not is_tensor(x):
             remedy = "for other libraries there is `cqs.attention_backward`"
             raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
-    check_inputs(has_numbers=False, q=q, k=k, v=v)
+    check_inputs(has_numbers=score_mod is not None, q=q, k=k, v=v)
     for name, x in (("scale", scale), ("softcap", softcap)):
         if may_have_derivative(x):
             got = "a tensor that requires one, or is transformed"

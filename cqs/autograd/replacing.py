@@ -84,9 +84,7 @@ def replace_sdpa(
             return torch.overrides.handle_torch_function(replacement, (), *arguments, **named)
         return scaled_dot_product_attention(*arguments, **(options | named))
 
-    # modes may know it by its name, and the pickle of a model that holds it has only its name
-    replacement.__name__ = replacement.__qualname__ = scaled_dot_product_attention.__name__
-    replacement.__module__ = torch.nn.functional.__name__
+    replacement.__name__ = scaled_dot_product_attention.__name__  # by which modes may know it
     undo = _Once()
     _add(torch, replacement)
     undo.callback(_remove, torch, replacement)

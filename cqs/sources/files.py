@@ -101,7 +101,8 @@ def free_bytes(folder: Path) -> int:
     with suppress(OSError):
         usage = shutil.disk_usage(folder)
         if usage.total > 0:
-            return usage.free
+            is_root = hasattr(os, "geteuid") and os.geteuid() == 0  # who may use the reserved blocks, too
+            return usage.total - usage.used if is_root else usage.free
     return sys.maxsize
 
 

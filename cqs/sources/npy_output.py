@@ -149,12 +149,10 @@ def _claim(file: Any, n_bytes: int) -> None:
     that to a file that is open for appending; see posix_fallocate(3).
     """
     write_at(file, memoryview(b"\0"), n_bytes - 1)  # on Windows, `ftruncate` would write zeros everywhere
-    if not hasattr(os, "posix_fallocate"):
+    if not hasattr(os, "posix_fallocate"):  # as on Windows and macOS, and in Pyodide
         return
-    try:
-        from fcntl import F_GETFL, F_SETFL, fcntl
-    except ImportError:  # in JupyterLite, where `fcntl` is empty
-        return
+    from fcntl import F_GETFL, F_SETFL, fcntl
+
     flags = fcntl(file, F_GETFL)
     try:
         fcntl(file, F_SETFL, flags | os.O_APPEND)

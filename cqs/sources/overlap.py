@@ -131,8 +131,11 @@ def is_in(place: Path, target: Path) -> bool:
 
 def is_same_file(one: Path, other: Path) -> bool:
     """Do what `Path.samefile` does, also where inodes do not tell: Windows may give a file the number 0."""
-    if one.stat().st_ino and other.stat().st_ino and one.samefile(other):
-        return True
+    if one.stat().st_ino and other.stat().st_ino:
+        if one.samefile(other):
+            return True
+        if one.name.casefold() != other.name.casefold():  # to resolve links takes longer
+            return False
     return _are_spellings(Path(os.path.realpath(one)), Path(os.path.realpath(other)))
 
 

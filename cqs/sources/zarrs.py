@@ -9,6 +9,7 @@ import io
 import os
 import platform
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -287,7 +288,7 @@ class ZarrInput(OnDisk):
     def _since(self) -> None:
         directory = directory_of(self.array)
         if self._before is None and directory is not None:
-            found = _Before(*_survey(directory), _stamp(directory), _stamp_of_metadata(directory))
+            found = _Before(*_survey(directory), _stamp(directory), _times_of_metadata(directory))
             self._before = self._before or found  # another thread may have begun to read meanwhile
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
@@ -295,12 +296,11 @@ class ZarrInput(OnDisk):
         if directory is None:
             return
         assert self._before is not None
-        now, (newest, _, then, metadata) = _stamp(directory), self._before
+        now = _stamp(directory)
         if now is None:
             reason = f"there is no {directory} on {platform.node()}"
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
-        # mounted buckets make up the stamps of directories, so the metadata must have changed, too
-        if then is not None and _is_replaced(then, now) and (not metadata or metadata != _stamp_of_metadata(directory)):
+        if _is_replaced(self._before, now, directory):
             raise changed_error(f"`{self.name}`", f"{directory} was replaced")
         numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
         for place in product(*numbers):
@@ -312,28 +312,39 @@ class ZarrInput(OnDisk):
             is_lost = not changed and self._has_lost_chunks(directory)
             if not changed or folder != directory:  # where version 2 has files next to the attributes, these may be set
                 changed = max(changed, _mtime(folder))
-            if is_lost or changed > newest:
+            if is_lost or changed > self._before.newest_ns:
                 raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
 
     def _has_lost_chunks(self, directory: Path) -> bool:
         """Whether all chunks had a file, and fewer have one now. In mounted buckets, the time of a folder hides it."""
         assert self._before is not None
         n_chunks = prod(-(-n // size) for n, size in zip(self.shape, self.layout.files, strict=True))
-        return self._before.n_chunks >= n_chunks and _survey(directory)[1] < self._before.n_chunks
+        if self._before.n_chunks < n_chunks:
+            return False
+        if _survey(directory)[1] < self._before.n_chunks:
+            return True
+        self._before = self._before._replace(n_chunks=0)  # other files were counted, as beyond a resized array
+        return False
 
 
 class _Before(NamedTuple):
-    """An array before it is read: the result of `_survey`, and the stamps of its directory and metadata, if known."""
+    """An array before it is read: the result of `_survey`, its directory if known, and times of its metadata."""
 
     newest_ns: int
     n_chunks: int
     directory: Stamp | None
-    metadata: Stamp | None
+    metadata: tuple[int, int] | None
 
 
-def _is_replaced(then: Stamp, now: Stamp) -> bool:
+def _is_replaced(before: _Before, now: Stamp, directory: Path) -> bool:
     """Whether a directory is another one. Setting attributes makes it newer, and inodes may be reused or made up."""
-    return now.mtime_ns < then.mtime_ns or (now.mtime_ns > then.mtime_ns and now.inode != then.inode)
+    if before.directory is None or now.mtime_ns == before.directory.mtime_ns:
+        return False
+    if now.inode != before.directory.inode:
+        return True
+    # a mounted bucket forgets the times of directories, but not those of files
+    is_untouched = before.metadata is not None and before.metadata == _times_of_metadata(directory)
+    return now.mtime_ns < before.directory.mtime_ns and not is_untouched
 
 
 def _is_damage(error: Exception, array: Any) -> bool:
@@ -341,15 +352,20 @@ def _is_damage(error: Exception, array: Any) -> bool:
     return directory_of(array) is not None and getattr(error, "errno", None) is None
 
 
-def _stamp(path: Path) -> Stamp | None:
+def _stamp(directory: Path) -> Stamp | None:
     try:
-        return Stamp.of(path)
+        return Stamp.of(directory)
     except (FileNotFoundError, NotADirectoryError):
         return None
 
 
-def _stamp_of_metadata(directory: Path) -> Stamp | None:
-    return _stamp(directory / "zarr.json") or _stamp(directory / ".zarray")
+def _times_of_metadata(directory: Path) -> tuple[int, int] | None:
+    """Return when it was modified, and when its inode was changed, which `cp -a` cannot set back."""
+    for name in ("zarr.json", ".zarray"):
+        with suppress(FileNotFoundError):
+            status = (directory / name).stat()
+            return status.st_mtime_ns, status.st_ctime_ns
+    return None
 
 
 def _survey(directory: Path) -> tuple[int, int]:
