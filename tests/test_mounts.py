@@ -168,6 +168,19 @@ def test_an_array_that_is_restored_with_its_times_was_replaced(tmp_path: Path) -
         v.read(None, 20, 60)
 
 
+@needs_unix
+def test_an_array_that_is_exchanged_for_a_copy_with_its_times_was_replaced(tmp_path: Path) -> None:
+    array = zarr.create_array(path := tmp_path / "v", data=-X)
+    time.sleep(0.02)
+    shutil.copytree(path, tmp_path / "backup")
+    array[...] = X
+    (v := open_input("v", path)).read(None, 0, 20)
+    path.rename(tmp_path / "gone")
+    (tmp_path / "backup").rename(path)
+    with pytest.raises(SourceError, match="was replaced"):
+        v.read(None, 20, 60)
+
+
 def test_files_beyond_an_array_are_not_counted_for_each_chunk_that_it_lacks(tmp_path: Path) -> None:
     zarr.create_array(path := tmp_path / "v", shape=X.shape, dtype=X.dtype, chunks=(1, 20, 4))
     for n in range(90, 99):

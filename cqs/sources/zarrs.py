@@ -337,14 +337,16 @@ class _Before(NamedTuple):
 
 
 def _is_replaced(before: _Before, now: Stamp, directory: Path) -> bool:
-    """Whether a directory is another one. Setting attributes makes it newer, and inodes may be reused or made up."""
-    if before.directory is None or now.mtime_ns == before.directory.mtime_ns:
+    """Whether a directory is another one, which takes two of three signs: its inode, its time, and its metadata.
+
+    Inodes may be reused or made up, mounted buckets forget the times of directories, and setting attributes makes both
+    the directory and the metadata newer.
+    """
+    if (then := before.directory) is None or (now.inode == then.inode and now.mtime_ns >= then.mtime_ns):
         return False
-    if now.inode != before.directory.inode:
+    if now.inode != then.inode and now.mtime_ns != then.mtime_ns:
         return True
-    # a mounted bucket forgets the times of directories, but not those of files
-    is_untouched = before.metadata is not None and before.metadata == _times_of_metadata(directory)
-    return now.mtime_ns < before.directory.mtime_ns and not is_untouched
+    return before.metadata != _times_of_metadata(directory)
 
 
 def _is_damage(error: Exception, array: Any) -> bool:
