@@ -149,14 +149,15 @@ def _claim(file: Any, n_bytes: int) -> None:
     that to a file that is open for appending; see posix_fallocate(3).
     """
     write_at(file, memoryview(b"\0"), n_bytes - 1)  # on Windows, `ftruncate` would write zeros everywhere
-    if not hasattr(os, "posix_fallocate"):  # as on Windows and macOS, and in Pyodide
+    try:
+        from fcntl import F_GETFL, F_SETFL, fcntl
+        from os import posix_fallocate
+    except ImportError:  # on Windows and macOS, and in browsers
         return
-    from fcntl import F_GETFL, F_SETFL, fcntl
-
     flags = fcntl(file, F_GETFL)
     try:
         fcntl(file, F_SETFL, flags | os.O_APPEND)
-        os.posix_fallocate(file.fileno(), 0, n_bytes)
+        posix_fallocate(file.fileno(), 0, n_bytes)
     except OSError as error:
         if is_full(error):  # other errors mean that it is not supported
             raise
