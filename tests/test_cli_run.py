@@ -200,15 +200,17 @@ def test_a_run_that_fails_in_the_middle_leaves_nothing(
     assert files(tmp_path) == before
 
 
-@needs_unix
+@pytest.mark.parametrize(
+    "call", [pytest.param("os.posix_fallocate", marks=needs_unix), "cqs.sources.npy_output.write_at"]
+)
 def test_a_full_disk_is_found_out_at_the_start(
-    cli: Run, qkv: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cli: Run, qkv: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, call: str
 ) -> None:
     def full(*args: Any) -> None:
         raise OSError(28, "No space left on device")
 
     before = files(tmp_path)
-    monkeypatch.setattr(os, "posix_fallocate", full, raising=False)
+    monkeypatch.setattr(call, full, raising=False)
     assert_refused(cli("run inputs.npz -o out.npy"), "No space left on device", str(tmp_path))
     assert files(tmp_path) == before
 

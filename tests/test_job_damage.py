@@ -170,7 +170,7 @@ def test_a_disk_without_room_is_found_out_at_the_start(qkv: Arrays, job: Path, m
 
 def test_an_output_on_the_same_disk_counts(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     traffic, out = cqs.plan(*qkv, workers=7).traffic, job.parent / "out.npy"
-    monkeypatch.setattr("shutil.disk_usage", lambda _: usage(traffic.results))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage(traffic.results, reserved=1 << 30))
     with pytest.raises(cqs.errors.OutputError, match=r"needs .* for results, .* are free beside the output; free some"):
         cqs.attention(*qkv, job=job, workers=7, out=out)
     assert not job.exists()

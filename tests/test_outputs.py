@@ -332,7 +332,8 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 def test_a_name_that_is_too_long_is_refused(tmp_path: Path) -> None:
-    with pytest.raises((OptionError, OutputError), match=r"`out` must be the name of a file|choose another path"):
+    said = r"`out` must be the name of a file|n\.npy cannot be written: .*; choose another path"
+    with pytest.raises((OptionError, OutputError), match=said):
         cqs.attention(X, X, X, out=tmp_path / f"{'n' * 300}.npy")
     assert not list(tmp_path.iterdir())
 

@@ -96,19 +96,19 @@ def is_full(error: OSError) -> bool:
     return error.errno in _NO_SPACE
 
 
-def free_bytes(folder: Path) -> int:
+def free_bytes(folder: Path, *, with_reserved: bool = False) -> int:
     """Return the free space of a folder's disk. It has no limit if the disk does not tell its size, as some mounts."""
     with suppress(OSError):
         usage = shutil.disk_usage(folder)
         if usage.total > 0:
-            is_root = hasattr(os, "geteuid") and os.geteuid() == 0  # who may use the reserved blocks, too
-            return usage.total - usage.used if is_root else usage.free
+            return usage.total - usage.used if with_reserved else usage.free
     return sys.maxsize
 
 
 def refuse_full(folder: Path, n_bytes: int) -> None:
     """Raise the `OSError` of a full disk if it has less free space than this."""
-    if (free := free_bytes(folder)) < n_bytes:
+    is_root = hasattr(os, "geteuid") and os.geteuid() == 0  # who may use the reserved blocks, too
+    if (free := free_bytes(folder, with_reserved=is_root)) < n_bytes:
         raise OSError(errno.ENOSPC, f"{format_bytes(n_bytes)} are needed, and {format_bytes(free)} are free")
 
 
