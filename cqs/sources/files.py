@@ -81,14 +81,14 @@ def changed_error(path: str, change: str) -> SourceError:
 
 
 @contextmanager
-def reading(path: str) -> Iterator[None]:
+def reading(name: str) -> Iterator[None]:
     """Turn a failure of the disk into a `SourceError` that names the input."""
     try:
         yield
     except SourceError:
         raise
     except OSError as error:
-        raise SourceError(f"{path} cannot be read: {error.strerror}; check the disk") from None
+        raise SourceError(f"{name} cannot be read: {error.strerror}; check the disk") from None
 
 
 def is_full(error: OSError) -> bool:

@@ -8,21 +8,20 @@ import hashlib
 import io
 import os
 import platform
-import re
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import SourceError
-from cqs.sources.files import Stamp, changed_error, reading
+from cqs.sources.files import changed_error, reading
 from cqs.sources.on_disk import OnDisk, absolute, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
+from cqs.sources.zarr_changes import Before, mtime_of, stamp_of_folder
 from cqs.sources.zarr_stores import (
     directory_of,
     import_zarr,
@@ -39,7 +38,6 @@ __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of
 _AT_ONCE, _MOST_AT_ONCE = 512 << 10, 4  # most bytes, and number, of small chunks to read together; by far the fastest
 A_CHUNK = 24_000  # bytes of Python objects for each chunk that is read or written
 A_FILE = io.DEFAULT_BUFFER_SIZE  # buffer of a file that is written, or read in parts; 128 KiB since Python 3.14
-_CHUNK_NAME = re.compile(r"(c\.)?[0-9][0-9.]*")
 _INDEX_BYTES = 100  # bytes of the index for each chunk of a shard
 _INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is decoded as a whole
 # Peak memory of reading a chunk, and of writing part of one, as multiples of its size. The figures are measured, and
@@ -161,7 +159,7 @@ class ZarrInput(OnDisk):
     array: Any
     name: str
     layout: Layout
-    _before: "_Before | None" = None  # known after the first read or fingerprint, if it is in a local directory
+    _before: Before | None = None  # known after the first read or fingerprint, if it is in a local directory
     _has_metadata: bool = False  # whether the process that opened the array could read it from the store
     _is_unchecked: bool = False  # whether it was sent to a process that has yet to do so, too
 
@@ -288,7 +286,7 @@ class ZarrInput(OnDisk):
     def _since(self) -> None:
         directory = directory_of(self.array)
         if self._before is None and directory is not None:
-            found = _Before(*_survey(directory), _stamp(directory), _times_of_metadata(directory))
+            found = Before.of(directory)
             self._before = self._before or found  # another thread may have begun to read meanwhile
 
     def _check_files(self, index: tuple[slice, ...]) -> None:
@@ -296,11 +294,11 @@ class ZarrInput(OnDisk):
         if directory is None:
             return
         assert self._before is not None
-        now = _stamp(directory)
+        now = stamp_of_folder(directory)
         if now is None:
             reason = f"there is no {directory} on {platform.node()}"
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
-        if _is_replaced(self._before, now, directory):
+        if self._before.is_replaced(now, directory):
             raise changed_error(f"`{self.name}`", f"{directory} was replaced")
         numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
         for place in product(*numbers):
@@ -308,10 +306,10 @@ class ZarrInput(OnDisk):
             folder = file.parent
             while not folder.exists() and folder != directory:  # chunks that hold only the fill value have no file
                 folder = folder.parent
-            changed = _mtime(file)
+            changed = mtime_of(file)
             is_lost = not changed and self._has_lost_chunks(directory)
             if not changed or folder != directory:  # where version 2 has files next to the attributes, these may be set
-                changed = max(changed, _mtime(folder))
+                changed = max(changed, mtime_of(folder))
             if is_lost or changed > self._before.newest_ns:
                 raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
 
@@ -321,66 +319,12 @@ class ZarrInput(OnDisk):
         n_chunks = prod(-(-n // size) for n, size in zip(self.shape, self.layout.files, strict=True))
         if self._before.n_chunks < n_chunks:
             return False
-        if _survey(directory)[1] < self._before.n_chunks:
+        if Before.of(directory).n_chunks < self._before.n_chunks:
             return True
         self._before = self._before._replace(n_chunks=0)  # other files were counted, as beyond a resized array
         return False
 
 
-class _Before(NamedTuple):
-    """An array before it is read: the result of `_survey`, its directory if known, and times of its metadata."""
-
-    newest_ns: int
-    n_chunks: int
-    directory: Stamp | None
-    metadata: tuple[int, int] | None
-
-
-def _is_replaced(before: _Before, now: Stamp, directory: Path) -> bool:
-    """Whether a directory is another one, which takes two of three signs: its inode, its time, and its metadata.
-
-    Inodes may be reused or made up, mounted buckets forget the times of directories, and setting attributes makes both
-    the directory and the metadata newer.
-    """
-    if (then := before.directory) is None or (now.inode == then.inode and now.mtime_ns >= then.mtime_ns):
-        return False
-    if now.inode != then.inode and now.mtime_ns != then.mtime_ns:
-        return True
-    return before.metadata != _times_of_metadata(directory)
-
-
 def _is_damage(error: Exception, array: Any) -> bool:
     """Whether an error is due to the contents of local files. Codecs may raise an `OSError`, but without a number."""
     return directory_of(array) is not None and getattr(error, "errno", None) is None
-
-
-def _stamp(directory: Path) -> Stamp | None:
-    try:
-        return Stamp.of(directory)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-
-
-def _times_of_metadata(directory: Path) -> tuple[int, int] | None:
-    """Return when it was modified, and when its inode was changed, which `cp -a` cannot set back."""
-    for name in ("zarr.json", ".zarray"):
-        with suppress(FileNotFoundError):
-            status = (directory / name).stat()
-            return status.st_mtime_ns, status.st_ctime_ns
-    return None
-
-
-def _survey(directory: Path) -> tuple[int, int]:
-    """Return when a file or folder of an array was last changed, and how many files are named like chunks."""
-    newest = n_chunks = 0
-    for folder, _, names in os.walk(directory, followlinks=True):
-        newest = max(newest, _mtime(folder), max((_mtime(os.path.join(folder, name)) for name in names), default=0))
-        n_chunks += sum(1 for name in names if _CHUNK_NAME.fullmatch(name))
-    return newest, n_chunks
-
-
-def _mtime(path: str | os.PathLike[str]) -> int:
-    try:
-        return os.stat(path).st_mtime_ns
-    except FileNotFoundError:
-        return 0
