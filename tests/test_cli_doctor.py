@@ -13,7 +13,7 @@ import cqs
 from cqs.backend.blas import BlasLibrary
 from cqs.cli.doctor import Facts, _facts, advice
 from cqs.kernels.numba import modules
-from cqs.kernels.numba.modules import uncacheable
+from cqs.kernels.numba.modules import numba_remedy
 
 
 def facts(architecture: str = "Haswell", simd: tuple[str, ...] = ("X86_V4",), coretype: str | None = None) -> Facts:
@@ -89,10 +89,10 @@ def test_it_notices_that_numba_can_store_nothing(monkeypatch: pytest.MonkeyPatch
     from numba import config
     from numba.core.caching import CacheImpl
 
-    assert uncacheable() is None
+    assert numba_remedy() is None
     monkeypatch.setattr(config, "CACHE_DIR", "")
     monkeypatch.setattr(CacheImpl, "_locator_classes", [])  # as where no folder may be written to
-    remedy = uncacheable()
+    remedy = numba_remedy()
     assert remedy is not None
     assert "NUMBA_CACHE_DIR" in remedy
     assert any(remedy in line for line in advice(replace(facts(), numba_remedy=remedy)))
@@ -106,16 +106,27 @@ def test_it_reports_a_numba_that_cannot_be_imported(monkeypatch: pytest.MonkeyPa
     assert any('"cqs-attention[numba]" -U' in line for line in advice(_facts()))
 
 
+def test_it_reports_a_numba_that_is_imported_but_cannot_compile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As Numba 0.63.0b1 beside NumPy 2.6."""
+    pytest.importorskip("numba")
+
+    def fail(*_: object) -> None:
+        raise AttributeError("module 'numpy' has no attribute 'row_stack'")
+
+    monkeypatch.setattr("numba.core.dispatcher.Dispatcher.compile", fail)
+    assert any('"cqs-attention[numba]" -U' in line for line in advice(_facts()))
+
+
 def test_it_knows_that_no_folder_helps_in_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("numba")
     monkeypatch.setattr(modules, "__file__", "app.pyz/cqs/kernels/numba/modules.py")
     monkeypatch.setattr(modules.missing, "__code__", modules.missing.__code__.replace(co_filename=modules.__file__))
-    assert "unpack" in str(uncacheable())
+    assert "unpack" in str(numba_remedy())
 
 
 @pytest.mark.parametrize(("name", "value"), [("NUMBA_DISABLE_JIT", "1"), ("NUMBA_CPU_NAME", "generic")])
 def test_it_names_a_variable_that_slows_numba_down(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("numba")
     monkeypatch.setenv(name, value)
-    monkeypatch.setattr("numba.njit", lambda **_: lambda function: function)  # which would read the variable again
+    monkeypatch.setattr("numba.njit", lambda f=None, **_: f or (lambda f: f))  # which would read the variable again
     assert any(name in line for line in advice(_facts()))

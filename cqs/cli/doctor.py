@@ -15,7 +15,7 @@ from cqs.backend.blas import BlasLibrary, blas_libraries
 from cqs.cli.doctor_gpu import GpuFacts, gpu_facts, gpu_rows
 from cqs.cli.options import Arguments, Parsers, add_command, add_common
 from cqs.cli.terminal import print_json, print_table, print_text, print_verdict
-from cqs.kernels.numba.modules import uncacheable
+from cqs.kernels.numba.modules import numba_remedy
 from cqs.machine import available_cpus
 from cqs.schedule import default_workers
 
@@ -66,7 +66,7 @@ class Facts:
     has_amx : bool
         Whether the CPU has AMX; False if llvmlite is not installed.
     numba_remedy : str or None
-        What to do if Numba is installed, and is switched off, cannot be imported or cannot store compiled code.
+        What to do if Numba is installed, and is switched off, cannot compile or cannot store compiled code.
     numba_cpu_name : str or None
         Value of the environment variable NUMBA_CPU_NAME.
     """
@@ -186,7 +186,7 @@ def _facts() -> Facts:
         packages={name: _version(name, distributions) for name, (distributions, *_) in _OPTIONAL.items()},
         gpu=gpu_facts(),
         has_amx=_has_amx(),
-        numba_remedy=uncacheable(),
+        numba_remedy=numba_remedy(),
         numba_cpu_name=os.environ.get("NUMBA_CPU_NAME"),
     )
 

@@ -14,7 +14,7 @@ from cqs.errors import BackendError, BudgetError, OptionError
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.identity import contents_of, differences, file_of, identity_of
 from cqs.jobs.manifest import Manifest
-from cqs.kernels.numba.modules import uncacheable, unusable
+from cqs.kernels.numba.modules import numba_remedy, unusable
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import Scores
@@ -97,7 +97,7 @@ class Job:
             raise OptionError.of("backend", rule, got, "give backend='cupy', or start another job")
         lacking = unusable() if begun == "numba" else None
         if lacking is not None:
-            remedy = f"{uncacheable() or 'install it'}, or start another job with `kernel` 'numpy'"
+            remedy = f"{numba_remedy() or 'install it'}, or start another job with `kernel` 'numpy'"
             raise OptionError.of("kernel", "be 'numba', as when the job was started", f"none ({lacking})", remedy)
         return str(_same("kernel", None if name == "auto" else name, begun))
 

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import TypeVar
 
-__all__ = ["compiled", "missing", "uncacheable", "unusable"]
+__all__ = ["compiled", "missing", "numba_remedy", "unusable"]
 
 _INSTALL = 'pip install "cqs-attention[numba]"'
 _WRITABLE = "set NUMBA_CACHE_DIR to a folder that may be written to"
@@ -36,14 +36,15 @@ def missing() -> str | None:
     return None
 
 
-def uncacheable() -> str | None:
-    """Return the remedy if Numba is switched off, cannot be imported or finds no folder for code. Compiles none."""
+def numba_remedy() -> str | None:
+    """Return the remedy if Numba is switched off, is broken or finds no folder for code. Compiles none of the loops."""
     if missing() is not None:
         return None if find_spec("numba") is None else "unset NUMBA_DISABLE_JIT"
     try:
         from numba import njit
 
         njit(cache=True)(missing)
+        njit(lambda: 0)()  # only now does Numba import the parts that need a NumPy which it knows
     except Exception as error:
         return _remedy(str(error))
     return None
