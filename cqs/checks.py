@@ -17,9 +17,11 @@ __all__ = [
     "check_names",
     "check_places",
     "fraction",
+    "has_own_mask",
     "is_distributed",
     "refuse_distributed",
     "refuse_ref",
+    "refuse_units",
     "true_or_false",
     "whole_number",
 ]
@@ -107,6 +109,19 @@ def refuse_ref(name: str, x: object) -> None:
     """Refuse a `Ref` of JAX, traced or not, whose numbers have to be read first."""
     if type(x).__module__.startswith("jax.") and type(getattr(x, "aval", None)).__name__ == "AbstractRef":
         raise BackendError.of(name, "be an array", "a `Ref` of JAX", f"read it, as in `{name}[...]`")
+
+
+def has_own_mask(x: object) -> bool:
+    """Whether an object is a masked array of NumPy or Astropy. `np.asarray` would drop its mask."""
+    return isinstance(x, np.ndarray) and hasattr(type(x), "mask")
+
+
+def refuse_units(name: str, x: object) -> None:
+    """Refuse a quantity of Astropy, pint or unyt, whose unit would be dropped. Attributes of files only describe."""
+    is_quantity = isinstance(x, np.ndarray) or type(x).__name__ == "Quantity"
+    if is_quantity and (unit := getattr(x, "unit", getattr(x, "units", None))) is not None:
+        remedy = "give its numbers in the unit that you mean, as in `x.to_value(unit)` or, with pint, `x.m_as(unit)`"
+        raise BackendError.of(name, "have no unit", f"a {type(x).__name__} in '{unit}'", remedy)
 
 
 def check_places(**arrays: object) -> None:

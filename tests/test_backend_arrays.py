@@ -11,7 +11,8 @@ from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 from numpy.lib.stride_tricks import as_strided
 
 import cqs
-from cqs.backend.arrays import is_out_of_memory, overlaps_itself
+from cqs.backend.arrays import is_out_of_memory
+from cqs.backend.views import overlaps_itself
 from cqs.errors import BackendError, OptionError
 
 

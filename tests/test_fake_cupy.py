@@ -14,8 +14,9 @@ import numpy as np
 import pytest
 from fake_cupy import Machine, RaceError
 
-from cqs.backend.arrays import is_cupy, may_overlap, namespace_of
+from cqs.backend.arrays import is_cupy, namespace_of
 from cqs.backend.cuda_libraries import cuda_devices, import_cupy
+from cqs.backend.views import may_overlap
 from cqs.kernels import cudnn_missing
 
 cupy, fake_gpu = fake_cupy.cupy, fake_cupy.fake_gpu

@@ -23,6 +23,7 @@ LAYERS = (
         "broadcasting",
         "pickling",
         "graphs",
+        "host_arrays",
         "tensor_copy",
         "storage",
         "locks",

@@ -6,7 +6,7 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from cqs.backend.arrays import viewed_by
+from cqs.backend.views import viewed_by
 from cqs.broadcasting import unexpanded
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Dense, Mask

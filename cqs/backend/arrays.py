@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import product
 from math import prod
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -23,9 +22,10 @@ from array_api_compat import (
 )
 
 from cqs.backend.subnormals import are_lost, with_subnormals
-from cqs.checks import refuse_ref
+from cqs.checks import has_own_mask, refuse_ref, refuse_units
 from cqs.errors import BackendError
 from cqs.graphs import constant_in_graphs
+from cqs.host_arrays import by_dlpack
 from cqs.machine import available_cpus
 from cqs.schedule.block_sizes import LINE_BYTES, MERGE_BLOCK
 from cqs.schedule.settings import STACK_NUMBERS
@@ -48,15 +48,12 @@ __all__ = [
     "is_writeable",
     "limit_torch",
     "may_have_derivative",
-    "may_overlap",
     "namespace_of",
     "on_host",
-    "overlaps_itself",
     "plain_arithmetic",
     "refuse_gradients",
     "row_dots",
     "usual_threads",
-    "viewed_by",
     "without_gradients",
 ]
 
@@ -88,9 +85,11 @@ def namespace_of(**arrays: Array) -> Namespace:
         return np
     (first, reference), *_ = arrays.items()
     for name, array in arrays.items():
-        if isinstance(array, np.ma.MaskedArray):
+        if has_own_mask(array):
             remedy = f"fill it, as in `{name}.filled(0)`, and hide masked keys by `mask`, True where a key is seen"
-            raise BackendError.of(name, "be an array without a mask of its own", "MaskedArray", remedy)
+            raise BackendError.of(name, "be an array without a mask of its own", type(array).__name__, remedy)
+        if isinstance(array, np.ndarray):
+            refuse_units(name, array)
         try:
             xp, place = _namespace(array), None if is_jax_array(array) else device(array)  # JAX moves arrays itself
         except (TypeError, AttributeError):  # arrays of MLX have a namespace, but no device
@@ -155,7 +154,7 @@ def on_host(array: Array) -> npt.NDArray[np.generic]:
     array = array.resolve_neg() if is_negative(array) else array
     array = array.cpu() if is_tensor(array) and is_on_gpu(array) else array
     if not is_cupy_array(array):
-        return np.from_dlpack(array)
+        return by_dlpack(array)
     with array.device:  # else `get` would not wait for the current stream of that device
         return np.asarray(array.get())
 
@@ -319,65 +318,6 @@ def is_out_of_memory(error: BaseException) -> bool:
     if isinstance(error, (MemoryError, of_torch)):
         return True
     return isinstance(error, RuntimeError) and any(status in str(error) for status in _OUT_OF_MEMORY)
-
-
-def viewed_by(array: Any) -> Iterator[npt.NDArray[Any]]:
-    """Yield a NumPy array, the array that it is a view of, and so on; nothing for other objects."""
-    while hasattr(array, "__array_interface__") and hasattr(array, "base"):  # `as_strided` puts an object in between
-        if isinstance(array, np.ndarray):
-            yield array
-        array = array.base
-
-
-def overlaps_itself(array: Array) -> bool:
-    """Whether two elements of an array may share memory, judging by its strides. False if these are unknown."""
-    view = _where(array)
-    if view is None or view.size == 0:
-        return False
-    reach = view.itemsize - 1
-    for stride, n in sorted((abs(stride), n) for stride, n in zip(view.strides, view.shape, strict=True) if n > 1):
-        if stride <= reach:
-            return True
-        reach += stride * (n - 1)
-    return False
-
-
-def may_overlap(a: Array, b: Array) -> bool:
-    """Whether two arrays may share memory; True when in doubt.
-
-    If a library does not reveal memory addresses, only an array and itself count as overlapping.
-    """
-    views = _where(a), _where(b)
-    if views[0] is None or views[1] is None:
-        return a is b
-    try:
-        return bool(np.shares_memory(*views, max_work=10_000))  # type: ignore[arg-type]
-    except np.exceptions.TooHardError:
-        return True
-
-
-def _where(array: Array) -> npt.NDArray[Any] | None:
-    """Return a NumPy array with the memory addresses of an array, or None if its library does not reveal them.
-
-    The addresses may be on a device, so the elements must not be accessed.
-    """
-    if is_numpy_array(array):
-        return array
-    try:
-        if is_torch_array(array):
-            size = array.element_size()
-            return _at(array.data_ptr(), tuple(array.shape), tuple(n * size for n in array.stride()), size)
-        if is_cupy_array(array):
-            return _at(array.data.ptr, array.shape, array.strides, array.itemsize)
-        return np.from_dlpack(array)
-    except (AttributeError, BufferError, RuntimeError, TypeError, ValueError):
-        return None
-
-
-def _at(address: int, shape: tuple[int, ...], strides: tuple[int, ...], size: int) -> npt.NDArray[Any]:
-    """Return a NumPy array at a memory address, with elements of `size` bytes."""
-    described = {"data": (address, False), "shape": shape, "strides": strides, "typestr": f"|V{size}", "version": 3}
-    return np.asarray(SimpleNamespace(__array_interface__=described))
 
 
 def _library(array: Array) -> str:

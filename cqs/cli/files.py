@@ -15,7 +15,8 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from cqs.backend.arrays import dtype_of, viewed_by
+from cqs.backend.arrays import dtype_of
+from cqs.backend.views import viewed_by
 from cqs.cli.npz import read_npz
 from cqs.cli.safetensors import is_safetensors, read_safetensors
 from cqs.errors import OptionError

@@ -8,7 +8,7 @@ import numpy.typing as npt
 
 from cqs.backend.arrays import is_of_jax
 from cqs.broadcasting import broadcasts
-from cqs.checks import refuse_ref
+from cqs.checks import has_own_mask, refuse_ref, refuse_units
 from cqs.errors import OptionError, ShapeError
 from cqs.masks import Blocks, Dense, KeyLists, Mask, Ranges
 from cqs.masks.algebra import operands_of
@@ -129,7 +129,8 @@ def changeable(rule: Any) -> list[Mask]:
 def of_rank(name: str, x: Array, full: tuple[int, ...]) -> Array:
     """Add leading axes of length 1 to an array, so that `jax.vmap` can map over it together with q, k and v."""
     refuse_ref(name, x)
-    if isinstance(x, np.ma.MaskedArray):
+    refuse_units(name, x)
+    if has_own_mask(x):
         read_array(name, x)  # refuses it
     shape = (*[1] * (len(full) - x.ndim), *x.shape)
     if len(shape) != len(full) or not broadcasts(shape, full):

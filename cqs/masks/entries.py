@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
+from cqs.host_arrays import by_dlpack
 from cqs.masks.deferred import Deferrable
 from cqs.masks.mask import Mask
 from cqs.masks.unbound import unselected_error
@@ -54,7 +55,7 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
     if hasattr(values, "to_numpy") and not hasattr(values, "tolist"):  # a data frame would yield its columns' names
         values = values.to_numpy()
     if hasattr(values, "__dlpack__") and not hasattr(values, "tolist"):  # the standard has no way to iterate
-        values = np.from_dlpack(values)
+        values = by_dlpack(values)
     if hasattr(values, "tolist"):  # arrays of most libraries
         try:
             values = values.tolist()

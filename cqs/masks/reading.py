@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_dask_array, is_jax_array, is_torch_array
 
-from cqs.checks import refuse_distributed, refuse_ref
+from cqs.checks import has_own_mask, refuse_distributed, refuse_ref, refuse_units
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.types import Booleans
 
@@ -28,7 +28,7 @@ def booleans_of(name: str, value: Any, form: str, remedy: str) -> Booleans:
     """
     if isinstance(value, np.matrix):  # from `todense` of SciPy; its reductions keep two axes
         value = np.asarray(value)
-    is_plain = isinstance(value, np.ndarray) and not isinstance(value, np.ma.MaskedArray)
+    is_plain = isinstance(value, np.ndarray) and not has_own_mask(value)
     array = value if is_plain else read_array(name, value)
     if array.dtype != bool:
         raise DTypeError.of(name, "be of type bool", str(array.dtype), remedy)
@@ -42,6 +42,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
     refuse_ref(name, array)
+    refuse_units(name, array)
     if is_traced(array):
         raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
     is_lazy = _is_large_and_lazy(array)
@@ -55,9 +56,9 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         remedy = "for data on disk, write a `.npy` file and give `np.load(path, mmap_mode='r')`"
         got = f"a lazy {type(array).__name__} of more than {_MOST_LOADED} elements" if is_lazy else type(array).__name__
         raise BackendError.of(name, rule, got, f"{remedy}, or load it by `np.asarray`")
-    if isinstance(array, np.ma.MaskedArray):
+    if has_own_mask(array):
         rule, remedy = "be an array without a mask of its own", "join that to it, as in `x.filled(False)`"
-        raise BackendError.of(name, rule, "MaskedArray", remedy)
+        raise BackendError.of(name, rule, type(array).__name__, remedy)
     if is_torch_array(array) and sys.modules["torch"]._is_functional_tensor(array):  # NumPy would get arbitrary numbers
         rule, got = "be an array that NumPy can read", "a tensor inside `torch.func.functionalize`"
         raise BackendError.of(name, rule, got, "make it outside")

@@ -43,7 +43,7 @@ def as_numpy(name: str, array: Any) -> npt.NDArray[Any]:
         if is_bfloat16 and not is_of_jax(array):  # unknown to NumPy's DLPack; the way through float32 is exact
             return on_host(xp.astype(array, xp.float32)).astype(dtype_of(np, "bfloat16"))
         return on_host(array)
-    except (BufferError, RuntimeError, TypeError, ValueError) as error:
+    except (AttributeError, BufferError, RuntimeError, TypeError, ValueError) as error:
         rule, got = "be an array that NumPy can read", f"{type(array).__name__}, {error}"
         raise BackendError.of(name, rule, got, "move it to the machine's memory, as in `x.cpu()`") from None
 

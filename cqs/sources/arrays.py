@@ -6,15 +6,8 @@ from math import inf, prod
 import numpy as np
 
 from cqs.backend.allocation import empty
-from cqs.backend.arrays import (
-    can_replace,
-    dtype_of,
-    is_on_gpu,
-    is_writeable,
-    may_overlap,
-    namespace_of,
-    overlaps_itself,
-)
+from cqs.backend.arrays import can_replace, dtype_of, is_on_gpu, is_writeable, namespace_of
+from cqs.backend.views import may_overlap, overlaps_itself
 from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
 from cqs.machine import total_memory

@@ -13,6 +13,7 @@ from array_api_compat import is_dask_array
 
 from cqs.backend.arrays import namespace_of
 from cqs.backend.dlpack import BORROWED_TENSORS
+from cqs.backend.views import can_compute
 from cqs.errors import BackendError, OptionError, SourceError
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.sources.arrays import ArrayInput, ArrayOutput, allocate_out, check_out, refuse_overlap
@@ -22,7 +23,7 @@ from cqs.sources.npy import NpyInput
 from cqs.sources.npy_output import NpyOutput
 from cqs.sources.output import Output, check_output
 from cqs.sources.overlap import refuse_shared
-from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, is_sliceable
+from cqs.sources.slices import SliceInput, SliceOutput, cached_bytes, check_sliceable, is_sliceable
 from cqs.sources.source import Input, InputSource, chunk_of, heads_of_a_token
 from cqs.sources.tokens_first import SwappedOutput, TokensFirst
 from cqs.sources.unfinished import unfinished_of
@@ -116,14 +117,21 @@ def open_input(name: str, x: Any) -> Input:
         return ZarrInput.of(x, name)
     if is_dask_array(x):  # computed slice by slice
         return SliceInput.of(x, name)
+    return SliceInput.of(x, name) if _goes_by_slices(name, x) else ArrayInput(x)
+
+
+def _goes_by_slices(name: str, x: Any) -> bool:
+    """Whether an object is read or written like an array on disk. Raise an error if it is no array either."""
     try:
         namespace_of(**{name: x})
     except BackendError:
         if not is_sliceable(x) or isinstance(x, np.ndarray):
             raise
     else:
-        return ArrayInput(x)
-    return SliceInput.of(x, name)
+        if can_compute(x):
+            return False
+    check_sliceable(name, x)
+    return True
 
 
 def _open_path(name: str, path: PathLike) -> Input:
@@ -195,11 +203,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
     if is_zarr(out):
         zarr_output = ZarrOutput.of(out, **_by_name(source))
         return replace(_written(zarr_output, problem, source, zarr_output.begin), stored=zarr_output)
-    try:
-        namespace_of(out=out)
-    except BackendError:
-        if not is_sliceable(out) or isinstance(out, np.ndarray):
-            raise
+    if not is_dask_array(out) and _goes_by_slices("out", out):
         refuse_lazy_output(out)
         slice_output = SliceOutput(out)
         target = _written(slice_output, problem, source, slice_output.begin)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
-from cqs.backend.arrays import may_overlap, viewed_by
+from cqs.backend.views import may_overlap, viewed_by
 from cqs.errors import OptionError
 from cqs.sources.hdf5 import dataset_of, file_of
 from cqs.sources.lazy_arrays import sources_of

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from array_api_compat import is_dask_array
 
 from cqs.caching import lazy_property
+from cqs.checks import refuse_units
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error, reading
@@ -24,7 +25,7 @@ from cqs.sources.virtual import Viewed, refuse_gaps, viewed_datasets
 from cqs.sources.zarr_stores import is_zarr
 from cqs.types import HeadIndex
 
-__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "is_sliceable"]
+__all__ = ["SliceInput", "SliceOutput", "cached_bytes", "check_sliceable", "is_sliceable"]
 
 _MOST_CHUNKS = 128  # of one read or write of HDF5, which takes about 7 KiB for each
 _INDEX_BYTES, _MOST_INDEX_BYTES = 640, 14 << 20  # that HDF5 was measured to keep for each chunk, and for all
@@ -35,6 +36,17 @@ _without_gaps: deque[tuple[str, str, Stamp]] = deque(maxlen=16)  # virtual datas
 def is_sliceable(x: object) -> bool:
     """Whether an object can be read like an array on disk: it has `shape`, `dtype` and `__getitem__`."""
     return all(hasattr(x, name) for name in ("shape", "dtype", "__getitem__"))
+
+
+def check_sliceable(name: str, x: Any) -> None:
+    """Refuse an object with slices that has a unit, or a dtype of its own library, as pandas and TensorStore have."""
+    refuse_units(name, x)
+    try:
+        np.dtype(x.dtype)
+    except (TypeError, ValueError):
+        got = f"{x.dtype} of {type(x).__module__.partition('.')[0]}"
+        remedy = "convert it, as in `np.asarray(x, 'float64')`"
+        raise DTypeError.of(name, "have a dtype of NumPy", got, remedy) from None
 
 
 def _chunk_of(array: Any) -> tuple[int, ...] | None:
@@ -110,12 +122,8 @@ class SliceInput(OnDisk):
         """The dtype of the slices that are read. HDF5 converts them to native byte order."""
         if is_of_h5py(self.array) and file_of(self.array) is not None:
             return native(self.array.dtype)
-        try:
-            dtype: np.dtype[Any] = np.dtype(self.array.dtype)
-            return dtype
-        except TypeError:  # of pandas or Polars
-            remedy = "convert it, as in `np.asarray(x, 'float64')`"
-            raise DTypeError.of(self.name, "have a dtype of NumPy", str(self.array.dtype), remedy) from None
+        dtype: np.dtype[Any] = np.dtype(self.array.dtype)
+        return dtype
 
     @property
     def chunk(self) -> tuple[int, ...] | None:

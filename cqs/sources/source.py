@@ -8,7 +8,8 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 
 from cqs.backend.arrays import namespace_of
-from cqs.errors import DTypeError, OptionError, SourceError
+from cqs.backend.views import can_compute
+from cqs.errors import BackendError, DTypeError, OptionError, SourceError
 from cqs.kernels import KeyChunk
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule import Group, HeadBlock
@@ -213,4 +214,7 @@ class ArraySource(InputSource):
                 remedy = "for files give `cqs.sources.open_inputs(q, k, v)` in place of an `ArraySource`"
                 raise OptionError.of(name, "be an array", repr(x), remedy)
         namespace_of(q=q, k=k, v=v)  # raises unless all are arrays of one library and device
+        if not can_compute(q):
+            remedy = "give `cqs.sources.open_inputs(q, k, v)`, which reads them into NumPy arrays"
+            raise BackendError.of("q", "be of a library whose slices are writable views", type(q).__name__, remedy)
         super().__init__(ArrayInput(q), ArrayInput(k), ArrayInput(v))
