@@ -1,13 +1,13 @@
 """Progress of a run: a bar in the terminal, lines in a log, or calls of a function."""
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
 from math import prod
 from time import perf_counter
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TextIO, TypeAlias, TypeVar
 
 from cqs.checks import check_listener
 from cqs.errors import OptionError
@@ -48,14 +48,14 @@ class Report(Protocol):
 
 
 # None or False: no output. True: a bar on stderr. A function: called with (tasks done, total tasks).
-Progress: TypeAlias = "bool | Callable[[int, int], None] | RunBar | None"
+Progress: TypeAlias = "bool | Callable[[int, int], object] | RunBar | None"
 
 
 @dataclass(frozen=True, slots=True)
 class _FunctionReport:
     """Report that calls a function after each task, and passes events on."""
 
-    call: Callable[[int, int], None]
+    call: Callable[[int, int], object]
     emit: Emit
 
     def start(self, plan: Plan, n_tasks: int | None = None, effort: float = 1.0) -> None:
@@ -276,13 +276,34 @@ def progress_bar(label: str, total: int | None = None) -> Iterator[Callable[[int
         yield lambda done, total: bar.update(row, completed=done, total=total)
 
 
+class _Dispensable:
+    """A stream that drops what cannot be written, so that no run ends because its terminal is gone or its log is full.
+
+    For a broken pipe, rich would also discard the caller's stdout, and exit.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> None:
+        with suppress(OSError, ValueError):  # the second if it is closed
+            self._stream.write(text)
+
+    def flush(self) -> None:
+        with suppress(OSError, ValueError):
+            self._stream.flush()
+
+
 @contextmanager
 def _bar(columns: tuple[Any, ...], is_lasting: bool = False, is_quiet: bool = False) -> Iterator[Any]:
     from rich.console import Console
     from rich.progress import Progress as Bar
 
     console: Any = Console(stderr=True)
-    console.on_broken_pipe = lambda: setattr(console, "quiet", True)  # rich would discard the caller's stdout, and exit
+    console.file = _Dispensable(console.file)
     is_hidden = is_quiet or not (is_lasting or console.is_terminal)
     # refresh in a thread if there are any; do not redirect stdout, which may be a pipe that is in use
     bar = Bar(

@@ -1,5 +1,6 @@
 """Progress bars and reports: they move within a task, show rate and remaining time, and cost nothing if not shown."""
 
+import errno
 import io
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from rich.console import Console
 
 import cqs
 from cqs.engines import LocalEngine
@@ -291,11 +291,18 @@ def test_what_takes_time_is_said_on_a_terminal_only(
         assert ("compiling the kernel" in err) is is_terminal
 
 
-@pytest.mark.skipif(not hasattr(Console, "on_broken_pipe"), reason="older versions of rich raise the error")
-def test_a_bar_that_nobody_reads_any_more_does_not_end_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "error",
+    [BrokenPipeError(), OSError(errno.EIO, "no terminal"), OSError(errno.ENOSPC, "full"), ValueError("closed file")],
+    ids=repr,
+)
+def test_a_bar_that_cannot_be_written_does_not_end_the_run(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     class Pipe(io.StringIO):
         def write(self, text: str) -> int:
-            raise BrokenPipeError
+            raise error
+
+        def flush(self) -> None:
+            raise error
 
     monkeypatch.setattr("sys.stderr", Pipe())
     monkeypatch.setattr("sys.stdout", io.StringIO())  # which rich would redirect to the null device
