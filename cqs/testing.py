@@ -25,17 +25,17 @@ _GRADIENTS = ("dq", "dk", "dv", "dbias")
 
 
 def reference_attention(
-    q: Floats,
-    k: Floats,
-    v: Floats,
+    q: Array,
+    k: Array,
+    v: Array,
     *,
     scale: float | None = None,
     mask: Mask | Array | None = None,
     is_causal: bool = False,
     softcap: float | None = None,
-    bias: Floats | ALiBi | Relative | None = None,
-    score_mod: Callable[..., Floats] | None = None,
-    sink_logits: Floats | None = None,
+    bias: Array | ALiBi | Relative | None = None,
+    score_mod: Callable[..., Array] | None = None,
+    sink_logits: Array | None = None,
 ) -> tuple[Floats, Floats]:
     """Return the output and log-sum-exp of the plain formula in float64, for inputs of any dtype and library.
 
@@ -50,19 +50,19 @@ def reference_attention(
 
 
 def assert_exact(
-    out: Floats,
-    q: Floats,
-    k: Floats,
-    v: Floats,
+    out: Array,
+    q: Array,
+    k: Array,
+    v: Array,
     *,
     scale: float | None = None,
     mask: Mask | Array | None = None,
     is_causal: bool = False,
     softcap: float | None = None,
-    bias: Floats | ALiBi | Relative | None = None,
-    score_mod: Callable[..., Floats] | None = None,
-    sink_logits: Floats | None = None,
-    lse: Floats | None = None,
+    bias: Array | ALiBi | Relative | None = None,
+    score_mod: Callable[..., Array] | None = None,
+    sink_logits: Array | None = None,
+    lse: Array | None = None,
 ) -> None:
     r"""Assert that an attention output is as accurate as its dtype allows.
 
@@ -156,19 +156,19 @@ def assert_exact(
 
 
 def assert_exact_gradients(
-    gradients: Sequence[Floats],
-    dout: Floats,
-    q: Floats,
-    k: Floats,
-    v: Floats,
+    gradients: Sequence[Array],
+    dout: Array,
+    q: Array,
+    k: Array,
+    v: Array,
     *,
     scale: float | None = None,
     mask: Mask | Array | None = None,
     is_causal: bool = False,
     softcap: float | None = None,
-    bias: Floats | ALiBi | Relative | None = None,
-    sink_logits: Floats | None = None,
-    dlse: Floats | None = None,
+    bias: Array | ALiBi | Relative | None = None,
+    sink_logits: Array | None = None,
+    dlse: Array | None = None,
 ) -> None:
     """Assert that gradients of attention are as accurate as their dtype allows, by the rule of `assert_exact`.
 

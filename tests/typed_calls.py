@@ -3,9 +3,11 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
+import numpy.typing as npt
+import torch
 
 import cqs
-from cqs.masks import Causal, Documents, KeyLengths, SlidingWindow
+from cqs.masks import Blocks, Causal, Dense, Documents, KeyLengths, KeyLists, Ranges, SlidingWindow
 from cqs.plot import load_bars, memory_against_tokens
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact
@@ -26,3 +28,12 @@ def calls(wants_lse: bool) -> None:
     memory_against_tokens({"tiles": (np.array([10, 20]), [1.5, 3.0])})
     assert_exact(out, x, x, x, mask=np.ones((8, 8), bool), lse=lse)
     verify_rows(out, x, x, x, mask=np.ones((8, 8), bool), bias=ALiBi((0.5, 0.25)))
+
+
+def calls_with_tensors(x: torch.Tensor, lengths: npt.NDArray[np.int32]) -> torch.Tensor:
+    """Pass tensors wherever arrays are taken, and return one."""
+    cqs.attention(x, x, x, mask=Documents(lengths) & Documents(x, x) & KeyLengths(x) & Causal(x), bias=ALiBi(x))
+    cqs.attention(x, x, x, mask=Blocks(x, 4) | Dense(x) | KeyLists(x) | Ranges(x, x), progress=max)
+    assert_exact(x, x, x, x, bias=x, sink_logits=x, lse=x)
+    verify_rows(x, x, x, x, bias=x, sink_logits=x, lse=x)
+    return cqs.autograd.attention(x, x, x)

@@ -6,7 +6,7 @@ from copy import deepcopy
 from functools import partial
 from importlib import import_module
 from inspect import unwrap
-from typing import Any, Literal, Never, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Unpack, overload
 
 import cqs.api
 from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
@@ -25,6 +25,9 @@ from cqs.options import SharedOptions
 from cqs.problem import AttentionProblem
 from cqs.scores import ALiBi, Relative, numbers_of
 from cqs.types import Array
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["attention", "attention_by_tokens", "check_backend", "is_differentiated"]
 
@@ -46,15 +49,15 @@ def _in_graph(*args: Any, **options: Any) -> Any:
 @overload
 def attention(
     q: Array, k: Array, v: Array, *, return_lse: Literal[False] = ..., **options: Unpack[_Options]
-) -> Array: ...
+) -> "Tensor": ...
 @overload
 def attention(
     q: Array, k: Array, v: Array, *, return_lse: Literal[True], **options: Unpack[_Options]
-) -> tuple[Array, Array]: ...
+) -> "tuple[Tensor, Tensor]": ...
 @overload
 def attention(
     q: Array, k: Array, v: Array, *, return_lse: bool, **options: Unpack[_Options]
-) -> Array | tuple[Array, Array]: ...
+) -> "Tensor | tuple[Tensor, Tensor]": ...
 @partial(untraced, instead=_in_graph)
 def attention(
     q: Array,

@@ -7,7 +7,6 @@ from importlib import import_module
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from array_api_compat import is_torch_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
@@ -26,7 +25,7 @@ from cqs.masks.reading import booleans_of, read_tensor
 from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
 from cqs.storage import Storage, storage_of
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers
 
 __all__ = ["Dense", "Predicate"]
 
@@ -50,7 +49,7 @@ class Dense(Deferrable, EvaluatedMask):
         If the array has another dtype, has fewer than two axes, or is on a device that NumPy cannot read.
     """
 
-    array: npt.NDArray[np.bool_]
+    array: Booleans | Array  # of NumPy after initialisation
     _head_step: int = field(init=False, repr=False)
     _storage: Storage = field(init=False, repr=False)
 

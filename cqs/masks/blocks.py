@@ -22,7 +22,7 @@ from cqs.masks.runs import gap_to_close, runs_around
 from cqs.masks.summed_layouts import counts_in_layouts
 from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers
 
 __all__ = ["Blocks", "blocks_of_keys"]
 
@@ -67,7 +67,7 @@ class Blocks(Deferrable):
            [1, 1, 1, 1]])
     """
 
-    layout: Booleans
+    layout: Booleans | Array  # of NumPy after initialisation
     size: int | tuple[int, int]  # a pair after initialisation
     _turns: npt.NDArray[np.int32] = field(init=False, repr=False)  # see `_turns_of`
     _is_ragged: bool = field(init=False, repr=False)

@@ -18,7 +18,7 @@ from cqs.masks.entries import check_broadcast, check_together, entry, nested, pa
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.spans import clipped
 from cqs.masks.unbound import unselected_error
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers
 
 __all__ = ["Documents"]
 
@@ -75,8 +75,8 @@ class Documents(Deferrable):
     Documents(lengths=(3,), key_lengths=None, is_causal=False, window=None)
     """
 
-    lengths: Sequence[Any] | Integers  # after initialisation `_Lengths`, or nested tuples of them
-    key_lengths: Sequence[Any] | Integers | None = None
+    lengths: Sequence[Any] | Array  # after initialisation `_Lengths`, or nested tuples of them
+    key_lengths: Sequence[Any] | Array | None = None
     is_causal: bool = field(default=False, kw_only=True)
     window: int | None = field(default=None, kw_only=True)
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 from typing import Any, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts
 from cqs.errors import OptionError, ShapeError
@@ -13,7 +12,7 @@ from cqs.host_arrays import by_dlpack
 from cqs.masks.deferred import Deferrable
 from cqs.masks.mask import Mask
 from cqs.masks.unbound import unselected_error
-from cqs.types import Integers
+from cqs.types import Array, Integers
 
 __all__ = [
     "Aligned",
@@ -29,7 +28,7 @@ __all__ = [
 ]
 
 # given as nested sequences or an array, and stored as nested tuples, with one level per axis
-Entries: TypeAlias = int | Sequence[Any] | npt.NDArray[np.integer[Any]]
+Entries: TypeAlias = int | Sequence[Any] | Array
 
 
 def entries(name: str, values: object, checked: Callable[[str, object], int]) -> Entries:

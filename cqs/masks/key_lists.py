@@ -19,7 +19,7 @@ from cqs.masks.runs import gap_of_scattered, runs_around, union_of
 from cqs.masks.spans import clipped
 from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers
 
 __all__ = ["KeyLists"]
 
@@ -55,7 +55,7 @@ class KeyLists(Deferrable):
            [0, 0, 0, 0]])
     """
 
-    indices: npt.NDArray[Any]  # after initialisation, each list has increasing keys, and then `_NO_KEY`
+    indices: npt.NDArray[Any] | Array  # after initialisation, each list has increasing keys, and then `_NO_KEY`
     _head_step: int = field(init=False, repr=False)
 
     __reduce__ = reduce_compactly

@@ -6,7 +6,6 @@ from math import gcd, prod
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, indices_before_broadcast, repeats_along
 from cqs.errors import OptionError, ShapeError
@@ -19,7 +18,7 @@ from cqs.masks.runs import MOST_GAP, gap_of_scattered, merged, union_of
 from cqs.masks.spans import clipped, pairs_of
 from cqs.masks.unbound import check_within, of_one_head
 from cqs.pickling import reduce_compactly
-from cqs.types import Booleans, Integers
+from cqs.types import Array, Booleans, Integers
 
 __all__ = ["Ranges"]
 
@@ -59,8 +58,8 @@ class Ranges(Deferrable):
            [0, 0, 0, 1, 1]])
     """
 
-    starts: npt.NDArray[Any] | int  # arrays of int64 of the same shape after initialisation
-    stops: npt.NDArray[Any] | int
+    starts: Array | int  # arrays of int64 of the same shape after initialisation
+    stops: Array | int
     _head_step: int = field(init=False, repr=False)
     longest: int = field(init=False, repr=False)  # of all ranges that were given
     is_shuffled: bool = field(init=False, repr=False)  # whether most of them are far from that of the query before

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any, Self, cast
 
 import numpy as np
-import numpy.typing as npt
 
 from cqs.backend.arrays import is_of_jax, may_have_derivative, namespace_of
 from cqs.broadcasting import broadcasts
@@ -56,7 +55,7 @@ class ALiBi:
     Press, Smith and Lewis, *Train Short, Test Long*, arXiv 2108.12409.
     """
 
-    slopes: Sequence[float] | npt.NDArray[np.floating[Any]]
+    slopes: Sequence[float] | Array
     offset: Entries = 0
 
     def __post_init__(self) -> None:
