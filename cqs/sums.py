@@ -1,7 +1,9 @@
 """Storage for incomplete rows of the output: the output itself, memory, or a scratch file."""
 
+import os
 import weakref
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 import numpy as np
@@ -14,7 +16,7 @@ from cqs.schedule.memory import UNSEEN_BYTES
 from cqs.schedule.settings import RUN_RESULTS
 from cqs.schedule.task import even_cuts
 from cqs.sources.files import is_full, reason_of
-from cqs.types import DType, Namespace
+from cqs.types import Array, DType, Namespace
 
 __all__ = ["FileSums", "MemorySums", "OutputSums", "Sums", "SumsInRuns"]
 
@@ -153,6 +155,8 @@ class SumsInRuns:
 class FileSums:
     """Sums of one block of heads in an unnamed temporary file, which the system deletes when it is closed. NumPy only.
 
+    What is read back is compared with a checksum. NFS may lose a write, as near a quota, and say so only on closing.
+
     Parameters
     ----------
     merge : function
@@ -176,14 +180,15 @@ class FileSums:
             self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
         except OSError as error:
             raise self._failed(error) from None
-        weakref.finalize(self, self._file.close)
+        weakref.finalize(self, _close, self._file)
         self._heads: HeadBlock | None = None
         self._begun: dict[int, int] = {}  # first row of each group, and the row after its last
+        self._checksums: dict[int, int] = {}  # by the first row
 
     def add(self, heads: HeadBlock | None, strips: tuple[Strip, ...], partials: Sequence[Partial]) -> int:
         """Merge results into the rows of their strips. A group must have the same rows each time."""
         if heads != self._heads:
-            self._heads, self._begun = heads, {}
+            self._heads, self._begun, self._checksums = heads, {}, {}
         n_bytes = 0
         for strip, partial in zip(strips, partials, strict=True):
             rows = strip.query.tokens
@@ -236,21 +241,35 @@ class FileSums:
                     f"sums cannot be read back from the scratch file: {error.strerror}; run again"
                 ) from None
             if not n:
-                raise OutputError("the scratch file was cut off while it was in use; run again")
+                raise self._lost("was cut off while it was in use")
             view = view[n:]
+        if _checksum(numbers) != self._checksums[rows.start]:
+            raise self._lost("has lost what was written to it")
         n_rows = int(np.prod(shape[:-1]))
         out, lse, rest = np.split(numbers, [n_rows * shape[-1], n_rows * (shape[-1] + 1)])
         return Partial(out.reshape(shape), lse.reshape(shape[:-1]), rest.reshape(shape[:-1]))
 
     def _write(self, rows: range, partial: Partial) -> None:
+        checksum = 0
         try:
             self._file.seek(self._place(rows))
             for array in (partial.out, partial.lse, partial.rest):
-                view = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+                numbers = np.ascontiguousarray(array).reshape(-1)
+                checksum, view = _checksum(numbers, checksum), numbers.view(np.uint8).data
                 while view:
                     view = view[self._file.write(view) :]
         except OSError as error:
             raise self._failed(error) from None
+        self._checksums[rows.start] = checksum
+
+    def _lost(self, fault: str) -> OutputError:
+        """Return the error for sums that were not read as they were written, with the reason if the system has one."""
+        try:
+            os.fsync(self._file.fileno())
+        except OSError as error:
+            if is_full(error):
+                return self._failed(error)
+        return OutputError(f"the scratch file {fault}; check the disk of {self._directory} and your quota")
 
     def _failed(self, error: OSError) -> OutputError:
         reason = f"{error.strerror}; free some space" if is_full(error) else reason_of(error)
@@ -258,3 +277,13 @@ class FileSums:
 
     def _place(self, rows: range) -> int:
         return rows.start * self._size(range(1))
+
+
+def _checksum(numbers: Array, before: int = 0) -> int:
+    """Add the words of contiguous numbers to a checksum. That shows missing and old pages, and is faster than a CRC."""
+    return (before + int(numbers.view(np.uint32).sum(dtype=np.uint32))) % (1 << 32)
+
+
+def _close(file: Any) -> None:
+    with suppress(OSError):  # of a write that was reported, or that nobody needs
+        file.close()

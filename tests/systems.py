@@ -1,7 +1,9 @@
 """What tests need to know about the system they run on."""
 
 import os
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, Never
 
 import numpy as np
 import pytest
@@ -26,3 +28,12 @@ def link(path: Path, target: str | Path) -> None:
         pytest.skip("needs a user who may create links")
     if not path.is_symlink():
         pytest.skip("needs a system with links")
+
+
+def failing(code: int) -> Callable[..., Never]:
+    """Return a function that raises the `OSError` with this number."""
+
+    def fail(*_: Any, **__: Any) -> Never:
+        raise OSError(code, os.strerror(code))
+
+    return fail

@@ -4,17 +4,16 @@ import errno
 import os
 import shutil
 import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Never
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 import zarr
 from job_cases import kept, usage
-from systems import needs_unix
+from systems import failing, needs_unix
 
 import cqs
 from cqs.errors import OptionError, OutputError, SourceError
@@ -29,13 +28,6 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "flat": {"chunk_key_encoding": {"name": "default", "separator": "."}},
     "shards": {"shards": (1, 40, 4)},
 }
-
-
-def failing(code: int) -> Callable[..., Never]:
-    def fail(*_: Any, **__: Any) -> Never:
-        raise OSError(code, os.strerror(code))
-
-    return fail
 
 
 def stop_the_clock(directory: Path) -> None:

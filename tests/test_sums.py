@@ -2,11 +2,13 @@
 
 import errno
 import io
+import itertools
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from systems import failing
 
 from cqs.errors import OutputError
 from cqs.partial import Partial, merge, merge_into
@@ -64,3 +66,25 @@ def test_a_full_disk_under_the_scratch_file_is_named(tmp_path: Path, monkeypatch
     monkeypatch.setattr("tempfile.TemporaryFile", lambda **options: Full())
     with pytest.raises(OutputError, match=f"scratch file in .*{tmp_path.name}: No space left; free some space"):
         assert_sums_are_kept(FileSums(merge_into, SHAPE, np.dtype(np.float64), str(tmp_path)))
+
+
+@pytest.mark.parametrize("n_lost", [0, 1, 4, 9, 10, 16])  # each result is three writes
+@pytest.mark.parametrize(("code", "told"), [(errno.EDQUOT, "free some space"), (errno.EIO, "check the disk")])
+def test_a_write_that_is_lost_in_silence_is_noticed(n_lost: int, code: int, told: str, monkeypatch: Any) -> None:
+    """NFS then reads zeros, or what was there before, and says why only when the file is saved or closed."""
+    writes = itertools.count()
+
+    class Lossy(io.BytesIO):
+        def write(self, view: Any) -> int:
+            if next(writes) != n_lost:
+                return super().write(view)
+            old = self.read(len(view))
+            return len(old) + super().write(bytes(len(view) - len(old)))
+
+        def fileno(self) -> int:
+            return 0
+
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda **options: Lossy())
+    monkeypatch.setattr("os.fsync", failing(code))
+    with pytest.raises(OutputError, match=told):
+        assert_sums_are_kept(FileSums(merge_into, SHAPE, np.dtype(np.float64)))
