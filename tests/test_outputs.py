@@ -170,7 +170,7 @@ def test_a_run_that_is_killed_leaves_nothing_under_the_name(tmp_path: Path, suff
         [sys.executable, "-c", PROGRAM, path, str(tasks)], capture_output=True, text=True, check=False
     )
     assert done.returncode == KILLED, done.stderr
-    lock = {f"{path.name}.unfinished.lock"} if IS_WINDOWS else set()
+    lock = {f"{path.name}.unfinished.lock"} if IS_WINDOWS or suffix == ".zarr" else set()
     assert set(os.listdir(tmp_path)) == {f"{path.name}.unfinished"} | lock
     if suffix == ".zarr":  # still marked as incomplete if it is renamed
         with pytest.raises(SourceError, match="must be complete"):

@@ -52,12 +52,13 @@ arrays, of which only what a task needs is read; or one .npz or .safetensors
 file, which is mapped into memory, or loaded if it is compressed. Only its
 arrays q, k and v are read: give a mask or a bias by its option. The output,
 .npy or .zarr, appears under its name only when it is complete: until then, and
-after Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted. It
-has the layout and dtype of the inputs, but float32 for bfloat16, which these
-files cannot hold. An old --lse file is removed just before OUT is replaced.
-With --job the same command resumes where it was interrupted; with --tasks as
-well it computes only those, as one of several machines, and writes no output:
-that does the run without --tasks. `cqs job DIR` says how far a job has come.
+after Ctrl-C, it is OUT.unfinished, which is of no use and may be deleted, as
+may OUT.unfinished.lock. It has the layout and dtype of the inputs, but float32
+for bfloat16, which these files cannot hold. An old --lse file is removed just
+before OUT is replaced. With --job the same command resumes where it was
+interrupted; with --tasks as well it computes only those, as one of several
+machines, and writes no output: that does the run without --tasks. `cqs job
+DIR` says how far a job has come.
 
 examples:
   cqs run q.npy k.npy v.npy -o out.npy --causal --memory 256MiB

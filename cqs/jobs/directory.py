@@ -14,7 +14,7 @@ from cqs.errors import OptionError, OutputError
 from cqs.jobs.manifest import Manifest
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
-from cqs.sources.files import free_bytes, is_there, refuse_url, size_of
+from cqs.sources.files import free_bytes, is_there, refresh, refuse_url, size_of
 from cqs.sources.unfinished import unfinished_of
 from cqs.units import format_bytes
 from cqs.worker import TaskResult
@@ -191,6 +191,7 @@ class JobDirectory:
             raise OutputError(f"{self.path} needs {format_bytes(n_bytes)} for results, {got}; {remedy}")
 
     def _check_owner(self, manifest: Manifest) -> None:
+        refresh(reversed(self._manifest.parents))  # another machine may have moved the job, or made it anew
         current = self.manifest()
         if current is None or current.key != manifest.key:
             rule = "it was removed, belongs to another job now, or is not visible from this machine"

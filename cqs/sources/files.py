@@ -28,6 +28,7 @@ __all__ = [
     "read_at",
     "reading",
     "reason_of",
+    "refresh",
     "refuse_full",
     "refuse_pipe",
     "refuse_url",
@@ -75,6 +76,16 @@ def settle(descriptor: int) -> None:
             os.fsync(descriptor)
 
 
+def refresh(folders: Iterable[Path]) -> None:
+    """Make NFS forget the names in some folders if these have changed. Give outer folders before those inside them.
+
+    Else a name leads to what it led to up to a minute ago, or to nothing. NFS asks its server when a folder is opened.
+    """
+    for folder in folders:
+        with suppress(OSError):  # it need not exist, or be open to us; Windows opens no folders
+            os.close(os.open(folder, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)))
+
+
 def changed_error(path: str, change: str) -> SourceError:
     """Return the error for an input that has changed in this way."""
     return SourceError(f"{path} changed while it was read: {change}; run again when it is complete")
@@ -88,6 +99,8 @@ def reading(name: str) -> Iterator[None]:
     except SourceError:
         raise
     except OSError as error:
+        if error.errno == errno.ESTALE:
+            raise changed_error(name, "another machine has removed or replaced it") from None
         raise SourceError(f"{name} cannot be read: {error.strerror}; check the disk") from None
 
 
@@ -120,6 +133,8 @@ def reason_of(error: OSError) -> str:
         return f"the disk is full ({error.strerror}); free some space or choose another path"
     if error.errno == errno.ESPIPE:  # as in some mounts of object stores
         return "its file system only writes files from start to end; choose a path on a local disk, and copy it"
+    if error.errno == errno.ESTALE:
+        return "another machine has removed or replaced it; let only one run write it"
     if error.errno in _DISCONNECTED:
         return f"{error.strerror}; check that its file system is mounted, and run again"
     if _IS_WINDOWS and isinstance(error, PermissionError):

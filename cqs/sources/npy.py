@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from math import prod
 from operator import mul
+from pathlib import Path
 from tokenize import TokenError
 from typing import IO, Any
 
@@ -24,7 +25,7 @@ from cqs.backend.arrays import dtype_of
 from cqs.caching import lazy_property
 from cqs.errors import SourceError
 from cqs.sources.damage import remedy_for_damage
-from cqs.sources.files import Stamp, changed_error, read_at, reading, settle
+from cqs.sources.files import Stamp, changed_error, read_at, reading, refresh, settle
 from cqs.sources.on_disk import absolute, native
 from cqs.sources.pieces import bounds_of, shape_read
 from cqs.types import HeadIndex
@@ -156,6 +157,7 @@ class _Elsewhere:
 
     @lazy_property
     def _opened(self) -> NpyInput:
+        refresh(reversed(Path(self.path).parents))
         opened = NpyInput(self.path)
         if opened.stamp[:2] != self.stamp[:2]:  # the inode of a copy differs
             opened.close()

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import prod
+from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
@@ -15,7 +16,7 @@ from cqs.caching import lazy_property
 from cqs.checks import refuse_units
 from cqs.errors import DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
-from cqs.sources.files import Stamp, changed_error, reading
+from cqs.sources.files import Stamp, changed_error, reading, refresh
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
 from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
 from cqs.sources.marks import mark, refuse_unfinished
@@ -231,6 +232,7 @@ class _Elsewhere:
             raise _unreadable(self.name, f"{self.path} is open for writing", ", and give another file as `out`")
         if self.driver not in PLAIN_DRIVERS:  # for others, the name may mean another file
             raise _unreadable(self.name, f"{self.path} is open with the driver {self.driver!r}", ", and no `driver`")
+        refresh(reversed(Path(self.path).parents))
         try:
             current = Stamp.of(self.path)
             array = reopened(self.path, self.dataset, current)

@@ -24,6 +24,7 @@ _PLAINLY = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as virus scanners, to close them
 _HELD: dict[int, os.stat_result] = {}  # descriptors of unfinished outputs that this process writes, except on Windows
 _LOCKS: dict[Path, int] = {}  # on Windows, the descriptor of the lock for each output that this process writes
+_BESIDE: dict[int, int] = {}  # elsewhere, that of the locked file beside each directory, by the descriptor of that
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL)
 _GONE = (errno.ENOENT, errno.ESTALE)  # NFS says the second of an open file that another machine has removed
 
@@ -55,7 +56,8 @@ def hold(target: Path, is_directory: bool = False) -> int:
     except OSError as error:
         raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
     if descriptor is None:
-        remedy = "wait for it, or choose another path"
+        locked = _lock_file_of(target) if is_directory or _IS_WINDOWS else unfinished_of(target)
+        remedy = f"wait for it, or choose another path. If its machine is down, remove {locked.name}"  # as on NFS 3
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
     copy_permissions(target, unfinished_of(target))
     return descriptor
@@ -65,7 +67,39 @@ def try_hold(target: Path, is_directory: bool = False) -> int | None:
     """Do the same as `hold`, but return None if another run holds the lock, and raise plain OSErrors."""
     if _IS_WINDOWS:
         return _try_hold_on_windows(target, is_directory)
-    path = unfinished_of(target)
+    return _try_hold_directory(target) if is_directory else _try_hold_path(unfinished_of(target))
+
+
+def _try_hold_directory(target: Path) -> int | None:
+    """Lock a file beside it as well: on NFS and SMB, the lock of a directory holds only within one machine."""
+    lock = None
+    with suppress(OSError):  # some mounts cannot open a file for writing again
+        if (lock := _try_hold_path(_lock_file_of(target))) is None:
+            return None
+    descriptor = None
+    try:
+        descriptor = _try_hold_path(unfinished_of(target), is_directory=True)
+    finally:
+        if lock is not None and descriptor is not None:
+            _BESIDE[descriptor] = lock
+        elif lock is not None:
+            _remove_lock(lock, target)
+    return descriptor
+
+
+def _remove_lock(lock: int, target: Path) -> None:
+    """Remove the locked file beside a directory, and then close it, so that no other run takes it over in between."""
+    _HELD.pop(lock, None)
+    try:
+        with suppress(OSError):
+            if _is_at(_lock_file_of(target), lock):
+                _lock_file_of(target).unlink()
+    finally:
+        with suppress(OSError):  # of a mount that is gone; nothing was written
+            os.close(lock)
+
+
+def _try_hold_path(path: Path, is_directory: bool = False) -> int | None:
     while True:
         descriptor, is_new = _opened(path, is_directory)
         try:
@@ -79,7 +113,7 @@ def try_hold(target: Path, is_directory: bool = False) -> int | None:
             return descriptor
         try:
             if is_here:  # left by a killed run; or by a backup, as a hard link; or in use, where there are no locks
-                path.unlink()
+                path.unlink(missing_ok=True)
         finally:
             os.close(descriptor)  # or another run has just finished, and renamed what was opened here
 
@@ -141,7 +175,12 @@ if hasattr(os, "register_at_fork"):
 def release(descriptor: int, target: Path) -> None:
     """Release the lock of an unfinished directory."""
     _HELD.pop(descriptor, None)
-    os.close(descriptor)
+    lock = _BESIDE.pop(descriptor, None)
+    try:
+        os.close(descriptor)
+    finally:
+        if lock is not None:
+            _remove_lock(lock, target)
     _unlock(target)
 
 
@@ -159,7 +198,10 @@ def keep(file: Any, target: Path, replaces: bool = True, head: bytes = b"") -> b
             return False
         if not replaces and target.exists():
             raise FileExistsError("something else has taken this name")
-        rename(unfinished_of(target), target)
+        try:
+            rename(unfinished_of(target), target)
+        except FileNotFoundError:  # since the check, or NFS answered that from its cache
+            return False
     return True
 
 
@@ -203,7 +245,7 @@ def _patiently(call: Callable[[], Result]) -> Result:
 
 
 def _lock_file_of(target: Path) -> Path:
-    """Return the path of the file that is locked on Windows while an output is written."""
+    """Return the path of the file that is locked while a directory is written, and on Windows any output."""
     return target.with_name(f"{target.name}.unfinished.lock")
 
 
@@ -245,5 +287,7 @@ def _lock(descriptor: int) -> None:
     except ImportError:  # in JupyterLite, where `fcntl` is empty
         pass
     except OSError as error:
+        if error.errno == errno.EACCES:  # as SMB says it
+            raise BlockingIOError from None
         if error.errno not in _NO_LOCKS:  # a file system without locks
             raise

@@ -33,6 +33,7 @@ __all__ = ["ZarrFileOutput", "ZarrOutput", "file_write_bytes", "may_replace", "o
 
 CHUNK_BYTES = 1 << 20  # bytes per chunk of new arrays
 _LEAST_CHUNK_BYTES = 1 << 18  # up to which short heads share a chunk, since each chunk is a file
+_NO_RUN = "none"  # the owner of an array that is marked as complete
 _TORN = "if it is there, it may lack chunks: run again"
 
 
@@ -294,14 +295,15 @@ class ZarrFileOutput(ZarrOutput):
             something else has taken the name meanwhile, it is kept. An array that existed before is kept, too,
             if the file system renames a directory in one step.
         """
-        unfinished = unfinished_of(self.path)
+        unfinished, is_marked = unfinished_of(self.path), False
         try:
             n_files = sync(files_in(unfinished))
             self._refuse_foreign()
+            is_marked = True
             self._mark({}, is_complete=True)
             sync([unfinished / "zarr.json"])
         except OSError as error:
-            self.abandon()
+            self._remove(is_marked)
             raise error if isinstance(error, OutputError) else _failed(self.where, error) from error
         try:
             with delayed_interrupts():  # for a moment, neither array has the name
@@ -316,16 +318,20 @@ class ZarrFileOutput(ZarrOutput):
 
     def abandon(self) -> None:
         """Remove the unfinished array. Do nothing if the output was already finished or abandoned."""
+        self._remove(is_marked=False)
+
+    def _remove(self, is_marked: bool) -> None:
+        """Abandon it. A complete array stays unless this run marked it: on NFS, a name may outlast a renaming."""
         if self._lock:
             with suppress(OutputError):  # if the disk fails, an earlier error has said so
-                if self._owner() in (None, self._run):
+                if (owner := self._owner()) in (None, self._run) or (is_marked and owner == _NO_RUN):
                     shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
             release(self._lock.pop(), self.path)
 
     def _owner(self) -> str | None:
         """Return the run that the unfinished directory belongs to. It is another only where locks have no effect."""
         try:
-            return run_of(json.loads((unfinished_of(self.path) / "zarr.json").read_bytes())["attributes"])
+            return run_of(json.loads((unfinished_of(self.path) / "zarr.json").read_bytes())["attributes"]) or _NO_RUN
         except (FileNotFoundError, NotADirectoryError, ValueError, KeyError):
             return None
         except OSError as error:

@@ -8,6 +8,7 @@ import hashlib
 import io
 import os
 import platform
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -18,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.errors import SourceError
-from cqs.sources.files import changed_error, reading
+from cqs.sources.files import changed_error, reading, refresh
 from cqs.sources.on_disk import OnDisk, absolute, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
 from cqs.sources.zarr_changes import Before, mtime_of, stamp_of_folder
@@ -162,6 +163,7 @@ class ZarrInput(OnDisk):
     _before: Before | None = None  # known after the first read or fingerprint, if it is in a local directory
     _has_metadata: bool = False  # whether the process that opened the array could read it from the store
     _is_unchecked: bool = False  # whether it was sent to a process that has yet to do so, too
+    _refreshed: Sequence[Path] = field(default=(), init=False)  # the folders of the latest chunk; see `_refresh`
 
     is_staged: bool = field(default=True, init=False)
 
@@ -238,6 +240,7 @@ class ZarrInput(OnDisk):
             self._since()
         self._check_store()
         for in_array, in_rows in pieces(bounds, self.layout.unit, self.layout.n_read) if rows.size else ():
+            self._refresh(in_array)
             try:
                 self.array.get_basic_selection(in_array, out=NDBuffer.from_numpy_array(rows[in_rows]))
             except MemoryError:
@@ -289,6 +292,22 @@ class ZarrInput(OnDisk):
             found = Before.of(directory)
             self._before = self._before or found  # another thread may have begun to read meanwhile
 
+    def _keys(self, index: tuple[slice, ...]) -> Iterator[str]:
+        """Return the names of the files that hold a part of the array, relative to its directory."""
+        numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
+        return map(self.array.metadata.encode_chunk_key, product(*numbers))
+
+    def _refresh(self, index: tuple[slice, ...]) -> None:
+        """Keep a process that was sent the array from reading an earlier one. The caller has listed all folders."""
+        if self._before is None or self._before.directory is not None or not (directory := directory_of(self.array)):
+            return
+        latest = self._refreshed
+        for key in self._keys(index):
+            folders = (directory / key).parents[::-1]
+            refresh(folder for folder in folders if folder not in latest)
+            latest = folders
+        self._refreshed = latest
+
     def _check_files(self, index: tuple[slice, ...]) -> None:
         directory = directory_of(self.array)
         if directory is None:
@@ -300,9 +319,8 @@ class ZarrInput(OnDisk):
             raise SourceError(f"`{self.name}` cannot be read: {reason}; check the path")
         if self._before.is_replaced(now, directory):
             raise changed_error(f"`{self.name}`", f"{directory} was replaced")
-        numbers = [range(s.start // n, -(-s.stop // n)) for s, n in zip(index, self.layout.files, strict=True)]
-        for place in product(*numbers):
-            file = directory / self.array.metadata.encode_chunk_key(place)
+        for key in self._keys(index):
+            file = directory / key
             folder = file.parent
             while not folder.exists() and folder != directory:  # chunks that hold only the fill value have no file
                 folder = folder.parent
