@@ -113,13 +113,14 @@ def refuse_ref(name: str, x: object) -> None:
 
 def has_own_mask(x: object) -> bool:
     """Whether an object is a masked array of NumPy or Astropy. `np.asarray` would drop its mask."""
-    return isinstance(x, np.ndarray) and hasattr(type(x), "mask")
+    return isinstance(x, np.ndarray) and hasattr(type(x), "mask") and hasattr(type(x), "filled")
 
 
 def refuse_units(name: str, x: object) -> None:
     """Refuse a quantity of Astropy, pint or unyt, whose unit would be dropped. Attributes of files only describe."""
-    is_quantity = isinstance(x, np.ndarray) or type(x).__name__ == "Quantity"
-    if is_quantity and (unit := getattr(x, "unit", getattr(x, "units", None))) is not None:
+    may_have_one = isinstance(x, np.ndarray) or hasattr(x, "m_as")
+    unit = getattr(x, "unit", getattr(x, "units", None)) if may_have_one else None
+    if unit is not None and not callable(unit) and str(unit):
         remedy = "give its numbers in the unit that you mean, as in `x.to_value(unit)` or, with pint, `x.m_as(unit)`"
         raise BackendError.of(name, "have no unit", f"a {type(x).__name__} in '{unit}'", remedy)
 

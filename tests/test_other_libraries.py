@@ -10,7 +10,7 @@ import pytest
 
 import cqs
 from cqs.backend.views import may_overlap, overlaps_itself
-from cqs.errors import BackendError, DTypeError
+from cqs.errors import BackendError, DTypeError, SourceError
 from cqs.host_arrays import by_dlpack
 from cqs.testing import assert_exact
 
@@ -70,6 +70,9 @@ class Masked(np.ndarray):
 
     mask = True
 
+    def filled(self, value: float) -> Any:
+        return np.full(self.shape, value)
+
 
 class InKilometres(np.ndarray):
     """As the `Quantity` of Astropy."""
@@ -81,6 +84,9 @@ class Quantity(Wrapper):
     """As that of pint."""
 
     units = "km"
+
+    def m_as(self, unit: str) -> Any:
+        return self.array
 
 
 ARRAYS = {"q": Q, "k": K, "v": V, "out": np.zeros_like(Q), "bias": np.zeros((N, N), np.float32)}
@@ -103,6 +109,24 @@ def test_a_unit_of_a_subclass_is_not_dropped(name: str) -> None:
 def test_a_unit_of_a_wrapper_is_not_dropped(name: str) -> None:
     with pytest.raises(BackendError, match=f"`{name}` must have no unit, got a Quantity in 'km'"):
         cqs.attention(**ARRAYS | {name: Quantity(ARRAYS[name])})
+
+
+@pytest.mark.parametrize("attributes", [{"mask": None}, {"unit": lambda self: self}, {"unit": ""}, {"units": None}])
+def test_subclasses_without_a_mask_or_a_unit_are_accepted(attributes: dict[str, Any]) -> None:
+    assert_exact(cqs.attention(Q, K, V.view(type("Plain", (np.ndarray,), attributes))), Q, K, V)
+
+
+def test_missing_values_inside_a_lazy_array_are_not_read_as_numbers() -> None:
+    """As Dask has them if it reads netCDF."""
+    dask = pytest.importorskip("dask.array")
+    assert_exact(cqs.attention(Q, K, dask.from_array(np.ma.masked_greater(V, 99), chunks=10)), Q, K, V)
+    with pytest.raises(SourceError, match="`v` has missing values"):
+        cqs.attention(Q, K, dask.from_array(np.ma.masked_greater(V, 1), chunks=10))
+
+
+def test_a_unit_of_slices_is_not_dropped() -> None:
+    with pytest.raises(BackendError, match="`v` must have no unit"):
+        cqs.attention(Q, K, Wrapper(V.view(InKilometres)))
 
 
 def test_units_that_only_describe_the_numbers_are_accepted() -> None:

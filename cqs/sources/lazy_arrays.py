@@ -24,7 +24,7 @@ from cqs.sources.zarr_stores import (
     to_send,
 )
 
-__all__ = ["Stores", "refuse_lazy_output", "sources_of", "without_pool"]
+__all__ = ["Stores", "computed", "refuse_lazy_output", "sources_of"]
 
 _INSIDE_XARRAY = ("_variable", "_data", "array", "_array")  # attributes that lead from a DataArray to what it reads
 _AT_ONCE = 16  # requests for metadata
@@ -41,12 +41,16 @@ def sources_of(array: Any) -> list[Any]:
     return [*{id(x): x for x in map(_unwrapped, _arrays_in(held)) if x is not array}.values()]
 
 
-def without_pool(block: Any) -> Any:
-    """Compute a lazy array in this thread if Dask would use its own pool, which has no threads after a fork."""
+def computed(block: Any, *, without_pool: bool) -> Any:
+    """Return what a slice of Dask or xarray stands for, with any mask or unit; other slices as they are.
+
+    `without_pool`, Dask computes in this thread if it would use its own pool, which has no threads after a fork.
+    """
+    block = block.data if type(block).__module__.startswith("xarray.") else block
     if "dask" not in sys.modules or not sys.modules["dask"].is_dask_collection(block):
         return block
     is_threaded = import_module("dask.base").get_scheduler(collections=[block]) is import_module("dask.threaded").get
-    return block.compute(scheduler="synchronous") if is_threaded else block
+    return block.compute(scheduler="synchronous") if is_threaded and without_pool else block.compute()
 
 
 def refuse_lazy_output(out: Any) -> None:

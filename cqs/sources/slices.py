@@ -14,11 +14,11 @@ from array_api_compat import is_dask_array
 
 from cqs.caching import lazy_property
 from cqs.checks import refuse_units
-from cqs.errors import DTypeError, OutputError, SourceError
+from cqs.errors import BackendError, DTypeError, OutputError, SourceError
 from cqs.schedule.memory import WRITE_BYTES
 from cqs.sources.files import Stamp, changed_error, reading, refresh
 from cqs.sources.hdf5 import PLAIN_DRIVERS, dataset_of, file_of, is_of_h5py, name_in_file, reopened, stamp_of
-from cqs.sources.lazy_arrays import Stores, sources_of, without_pool
+from cqs.sources.lazy_arrays import Stores, computed, sources_of
 from cqs.sources.marks import mark, refuse_unfinished
 from cqs.sources.on_disk import OnDisk, absolute, chunk_shape, native
 from cqs.sources.pieces import bounds_of, grown, pieces, shape_read
@@ -149,6 +149,8 @@ class SliceInput(OnDisk):
         ------
         SourceError
             If the library fails or returns something else than the requested numbers, or if the file has changed.
+        BackendError
+            If the numbers have a unit.
         """
         index = (slice(None),) * (len(self.shape) - 2) if lead is None else lead
         if self._is_sent and self._stores is not None:
@@ -156,8 +158,10 @@ class SliceInput(OnDisk):
         try:
             with self.turn:
                 block = self._sliced(index, start, stop)
-            rows = np.asarray(without_pool(block) if self._is_sent else block)
-        except MemoryError:
+            block = computed(block, without_pool=self._is_sent)
+            refuse_units(self.name, block)
+            rows = np.asarray(block)
+        except (MemoryError, BackendError):
             raise
         except Exception as error:  # libraries raise errors of any type
             reason = str(error) or type(error).__name__
