@@ -280,8 +280,8 @@ class FileSums:
 
 
 def _checksum(numbers: Array, before: int = 0) -> int:
-    """Add the words of contiguous numbers to a checksum. That shows missing and old pages, and is faster than a CRC."""
-    return (before + int(numbers.view(np.uint32).sum(dtype=np.uint32))) % (1 << 32)
+    """Add the words of contiguous numbers to a checksum. That shows missing and old pages."""
+    return (before + int(numbers.view(np.uint32).sum(dtype=np.uint64))) % (1 << 64)
 
 
 def _close(file: Any) -> None:

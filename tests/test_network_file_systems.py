@@ -126,3 +126,34 @@ def test_a_result_that_another_machine_takes_over_before_it_is_renamed_ends_no_r
     monkeypatch.setattr(unfinished, "rename", rename)
     cqs.work(X, X, X, workers=3, job=job)
     assert kept(job) == [0, 2]
+
+
+@needs_unix
+def test_a_file_that_can_be_neither_created_nor_opened_is_held_by_another_run(tmp_path: Path, monkeypatch: Any) -> None:
+    """As on SMB, if it was removed and is still open."""
+    monkeypatch.setattr(
+        os, "open", lambda _, how, *__: failing(errno.EEXIST if how & os.O_EXCL else errno.ENOENT)()
+    )
+    assert unfinished.try_hold(tmp_path / "out.npy") is None
+
+
+@needs_unix
+def test_the_lock_of_an_array_is_open_to_all_who_may_replace_it(tmp_path: Path) -> None:
+    zarr.create_array(path := tmp_path / "out.zarr", data=X)
+    path.chmod(0o770)
+    output = ZarrFileOutput.create(path, X.shape, X.dtype)
+    mode = (tmp_path / "out.zarr.unfinished.lock").stat().st_mode
+    output.abandon()
+    assert mode & 0o666 == 0o660
+
+
+@needs_unix
+def test_a_time_limit_while_an_array_is_locked_ends_the_call(tmp_path: Path, monkeypatch: Any) -> None:
+    def alarm(path: Path, is_directory: bool, real: Any = unfinished._opened) -> Any:
+        if not is_directory:
+            raise TimeoutError("time is up")
+        return real(path, is_directory)
+
+    monkeypatch.setattr(unfinished, "_opened", alarm)
+    with pytest.raises(OSError, match="time is up"):
+        cqs.attention(X, X, X, out=tmp_path / "out.zarr")

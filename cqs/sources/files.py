@@ -35,6 +35,7 @@ __all__ = [
     "settle",
     "size_of",
     "sync",
+    "tolerated",
     "write_at",
 ]
 
@@ -76,13 +77,23 @@ def settle(descriptor: int) -> None:
             os.fsync(descriptor)
 
 
+@contextmanager
+def tolerated() -> Iterator[None]:
+    """Suppress errors of the system, but not the `TimeoutError` of a signal handler, which has no number."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is None:
+            raise
+
+
 def refresh(folders: Iterable[Path]) -> None:
     """Make NFS forget the names in some folders if these have changed. Give outer folders before those inside them.
 
     Else a name leads to what it led to up to a minute ago, or to nothing. NFS asks its server when a folder is opened.
     """
     for folder in folders:
-        with suppress(OSError):  # it need not exist, or be open to us; Windows opens no folders
+        with tolerated():  # it need not exist, or be open to us; Windows opens no folders
             os.close(os.open(folder, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)))
 
 

@@ -11,8 +11,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cqs.backend.interrupts import delayed_interrupts
 from cqs.errors import OutputError
-from cqs.sources.files import reason_of
+from cqs.sources.files import reason_of, tolerated
 from cqs.sources.permissions import copy_permissions
 
 __all__ = ["discard", "hold", "keep", "release", "rename", "replaced_error", "try_hold", "unfinished_of"]
@@ -22,6 +23,7 @@ Result = TypeVar("Result")
 _IS_WINDOWS = os.name == "nt"
 _PLAINLY = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as virus scanners, to close them
+_MOST_TRIES = 100  # to create or open a file that other runs keep creating and renaming
 _HELD: dict[int, os.stat_result] = {}  # descriptors of unfinished outputs that this process writes, except on Windows
 _LOCKS: dict[Path, int] = {}  # on Windows, the descriptor of the lock for each output that this process writes
 _BESIDE: dict[int, int] = {}  # elsewhere, that of the locked file beside each directory, by the descriptor of that
@@ -60,6 +62,8 @@ def hold(target: Path, is_directory: bool = False) -> int:
         remedy = f"wait for it, or choose another path. If its machine is down, remove {locked.name}"  # as on NFS 3
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
     copy_permissions(target, unfinished_of(target))
+    if descriptor in _BESIDE:  # whoever may write to the directory must be able to see that it is locked
+        copy_permissions(unfinished_of(target), _lock_file_of(target))
     return descriptor
 
 
@@ -72,11 +76,10 @@ def try_hold(target: Path, is_directory: bool = False) -> int | None:
 
 def _try_hold_directory(target: Path) -> int | None:
     """Lock a file beside it as well: on NFS and SMB, the lock of a directory holds only within one machine."""
-    lock = None
-    with suppress(OSError):  # some mounts cannot open a file for writing again
+    lock = descriptor = None
+    with tolerated():  # some mounts cannot open a file for writing again
         if (lock := _try_hold_path(_lock_file_of(target))) is None:
             return None
-    descriptor = None
     try:
         descriptor = _try_hold_path(unfinished_of(target), is_directory=True)
     finally:
@@ -91,17 +94,22 @@ def _remove_lock(lock: int, target: Path) -> None:
     """Remove the locked file beside a directory, and then close it, so that no other run takes it over in between."""
     _HELD.pop(lock, None)
     try:
-        with suppress(OSError):
+        with tolerated():  # rclone and SeaweedFS create a file when it is first closed, also if it was removed
+            os.write(lock, b"\n")
+            os.close(os.dup(lock))
+        with tolerated():
             if _is_at(_lock_file_of(target), lock):
                 _lock_file_of(target).unlink()
     finally:
-        with suppress(OSError):  # of a mount that is gone; nothing was written
+        with tolerated():  # the mount may be gone
             os.close(lock)
 
 
 def _try_hold_path(path: Path, is_directory: bool = False) -> int | None:
     while True:
-        descriptor, is_new = _opened(path, is_directory)
+        if (opened := _opened(path, is_directory)) is None:
+            return None
+        descriptor, is_new = opened
         try:
             _lock(descriptor)
         except BlockingIOError:
@@ -118,16 +126,21 @@ def _try_hold_path(path: Path, is_directory: bool = False) -> int | None:
             os.close(descriptor)  # or another run has just finished, and renamed what was opened here
 
 
-def _opened(path: Path, is_directory: bool) -> tuple[int, bool]:
-    """Open an unfinished output. Return its descriptor, and whether this run may write to it, if it gets the lock."""
+def _opened(path: Path, is_directory: bool) -> tuple[int, bool] | None:
+    """Open an unfinished output. Return its descriptor, and whether this run may write to it, if it gets the lock.
+
+    Return None if it can be neither created nor opened, like a removed file on SMB that another run still has open.
+    """
     if is_directory:
         path.mkdir(exist_ok=True)
         return os.open(path, os.O_RDONLY | os.O_DIRECTORY | _PLAINLY), True
-    while True:
+    for _ in range(_MOST_TRIES):
         with suppress(FileExistsError):
             return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | _PLAINLY, 0o666), True
         with suppress(FileNotFoundError):  # another run has just finished
-            return os.open(path, os.O_RDWR | _PLAINLY), False
+            # with the same flags, SMB would share the handle of the run that writes it, and drop its lock on closing
+            return os.open(path, os.O_RDWR | os.O_NONBLOCK | _PLAINLY), False
+    return None
 
 
 def _try_hold_on_windows(target: Path, is_directory: bool) -> int | None:
@@ -172,6 +185,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_let_go)
 
 
+@delayed_interrupts()
 def release(descriptor: int, target: Path) -> None:
     """Release the lock of an unfinished directory."""
     _HELD.pop(descriptor, None)

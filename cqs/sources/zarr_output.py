@@ -255,10 +255,12 @@ class ZarrFileOutput(ZarrOutput):
             If the array cannot be written, the disk has no room for it, or another run is writing it.
         """
         zarr, target, dtype = import_zarr(), Path(os.path.realpath(path)), np.dtype(dtype)
-        lock, unfinished, run = hold(target, is_directory=True), unfinished_of(target), uuid.uuid4().hex
+        lock, unfinished, run = None, unfinished_of(target), uuid.uuid4().hex
         attributes: dict[str, str] = {}
         mark(attributes, is_complete=False, run=run)
         try:
+            with delayed_interrupts():
+                lock = hold(target, is_directory=True)
             for entry in unfinished.iterdir():  # left by a killed run
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
             refuse_full(target.parent, prod(shape) * dtype.itemsize)
@@ -273,6 +275,8 @@ class ZarrFileOutput(ZarrOutput):
                 attributes=attributes,
             )
         except BaseException as error:
+            if lock is None:
+                raise
             shutil.rmtree(unfinished, ignore_errors=True)
             release(lock, target)
             if not isinstance(error, Exception):
