@@ -133,7 +133,8 @@ def test_a_removed_chunk_is_noticed_although_folders_have_no_time(tmp_path: Path
 def test_a_chunk_that_never_had_a_file_is_not_missed(tmp_path: Path, layout: dict[str, Any], foreign: Any) -> None:
     x = X.copy()
     x[1, 40:] = 0
-    zarr.create_array(path := tmp_path / "v", data=x, chunks=(1, 20, 4), **layout)
+    array = zarr.create_array(path := tmp_path / "v", shape=x.shape, dtype=x.dtype, chunks=(1, 20, 4), **layout)
+    array[...] = x  # given as `data`, Zarr 3.1.0 would lose chunks of shards
     if foreign is not None:
         (path / foreign).touch()
     assert np.array_equal(open_input("v", path).read(None, 0, 60), x)
@@ -153,6 +154,7 @@ def test_an_array_that_is_restored_with_its_times_was_replaced(tmp_path: Path) -
     stop_the_clock(path)
     shutil.copytree(path, tmp_path / "backup")
     array[...] = X
+    os.utime(path)  # newer versions of Zarr do that, by renaming each chunk
     (v := open_input("v", path)).read(None, 0, 20)
     time.sleep(0.02)  # the clock of files is coarse
     shutil.copytree(tmp_path / "backup", path, dirs_exist_ok=True)

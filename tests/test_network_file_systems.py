@@ -131,9 +131,7 @@ def test_a_result_that_another_machine_takes_over_before_it_is_renamed_ends_no_r
 @needs_unix
 def test_a_file_that_can_be_neither_created_nor_opened_is_held_by_another_run(tmp_path: Path, monkeypatch: Any) -> None:
     """As on SMB, if it was removed and is still open."""
-    monkeypatch.setattr(
-        os, "open", lambda _, how, *__: failing(errno.EEXIST if how & os.O_EXCL else errno.ENOENT)()
-    )
+    monkeypatch.setattr(os, "open", lambda _, how, *__: failing(errno.EEXIST if how & os.O_EXCL else errno.ENOENT)())
     assert unfinished.try_hold(tmp_path / "out.npy") is None
 
 
