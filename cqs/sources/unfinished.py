@@ -26,7 +26,7 @@ _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as vir
 _MOST_TRIES = 100  # to create or open a file that other runs keep creating and renaming
 _HELD: dict[int, os.stat_result] = {}  # descriptors of unfinished outputs that this process writes, except on Windows
 _LOCKS: dict[Path, int] = {}  # on Windows, the descriptor of the lock for each output that this process writes
-_BESIDE: dict[int, int] = {}  # elsewhere, that of the locked file beside each directory, by the descriptor of that
+_BESIDE: dict[int, int] = {}  # elsewhere, for the descriptor of each directory, that of its lock file
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL)
 _GONE = (errno.ENOENT, errno.ESTALE)  # NFS says the second of an open file that another machine has removed
 
