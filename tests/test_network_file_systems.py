@@ -14,7 +14,7 @@ from systems import failing, needs_unix
 
 import cqs
 from cqs.errors import OutputError, SourceError
-from cqs.sources import ZarrFileOutput, open_input, unfinished
+from cqs.sources import NpyOutput, ZarrFileOutput, open_input, unfinished
 from cqs.sources.files import Stamp
 
 X = np.random.default_rng(0).standard_normal((2, 60, 4), dtype=np.float32)
@@ -155,3 +155,23 @@ def test_a_time_limit_while_an_array_is_locked_ends_the_call(tmp_path: Path, mon
     monkeypatch.setattr(unfinished, "_opened", alarm)
     with pytest.raises(OSError, match="time is up"):
         cqs.attention(X, X, X, out=tmp_path / "out.zarr")
+
+
+@needs_unix
+def test_a_file_that_another_machine_has_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NFS then calls the open file stale."""
+    output = NpyOutput.create(tmp_path / "out.npy", (1, 5, 2), np.dtype(np.float32))
+    real, opened = os.fstat, output._file.fileno()
+
+    def fstat(descriptor: int) -> os.stat_result:
+        if descriptor == opened:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return real(descriptor)
+
+    path = tmp_path / "out.npy.unfinished"
+    path.unlink()
+    path.write_bytes(b"another run's")
+    monkeypatch.setattr(os, "fstat", fstat)
+    with pytest.raises(OutputError, match="was removed or replaced"):
+        output.finish()
+    assert path.read_bytes() == b"another run's"

@@ -364,26 +364,6 @@ def test_without_locks_a_second_run_does_not_spoil_the_first(tmp_path: Path, mon
     assert np.array_equal(np.load(target), rows)
 
 
-@needs_unix
-def test_a_file_that_another_machine_has_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS then calls the open file stale."""
-    output = NpyOutput.create(tmp_path / "out.npy", (1, 5, 2), np.dtype(np.float32))
-    real, opened = os.fstat, output._file.fileno()
-
-    def fstat(descriptor: int) -> os.stat_result:
-        if descriptor == opened:
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        return real(descriptor)
-
-    unfinished = tmp_path / "out.npy.unfinished"
-    unfinished.unlink()
-    unfinished.write_bytes(b"another run's")
-    monkeypatch.setattr(os, "fstat", fstat)
-    with pytest.raises(OutputError, match="was removed or replaced"):
-        output.finish()
-    assert unfinished.read_bytes() == b"another run's"
-
-
 def test_a_path_into_a_zarr_group_is_refused_with_what_to_give(tmp_path: Path) -> None:
     with pytest.raises(OptionError, match="member of a Zarr group, give an array"):
         cqs.attention(X, X, X, out=tmp_path / "group.zarr" / "out")
