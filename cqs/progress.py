@@ -17,6 +17,7 @@ from cqs.machine import has_threads
 from cqs.schedule import Plan, Task
 from cqs.schedule.settings import head_block
 from cqs.schedule.traffic import some_tasks
+from cqs.sources.files import tolerated
 from cqs.units import format_count
 
 __all__ = ["Progress", "Report", "RunBar", "counting", "progress_bar", "reporting", "run_bar"]
@@ -289,11 +290,11 @@ class _Dispensable:
         return getattr(self._stream, name)
 
     def write(self, text: str) -> None:
-        with suppress(OSError, ValueError):  # the second if it is closed
+        with tolerated(), suppress(ValueError):  # the second if it is closed
             self._stream.write(text)
 
     def flush(self) -> None:
-        with suppress(OSError, ValueError):
+        with tolerated(), suppress(ValueError):
             self._stream.flush()
 
 

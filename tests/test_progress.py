@@ -293,7 +293,7 @@ def test_what_takes_time_is_said_on_a_terminal_only(
 
 @pytest.mark.parametrize(
     "error",
-    [BrokenPipeError(), OSError(errno.EIO, "no terminal"), OSError(errno.ENOSPC, "full"), ValueError("closed file")],
+    [*(OSError(code, "failed") for code in (errno.EPIPE, errno.EIO, errno.ENOSPC)), ValueError("closed file")],
     ids=repr,
 )
 def test_a_bar_that_cannot_be_written_does_not_end_the_run(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -308,3 +308,14 @@ def test_a_bar_that_cannot_be_written_does_not_end_the_run(error: Exception, mon
     monkeypatch.setattr("sys.stdout", io.StringIO())  # which rich would redirect to the null device
     x = np.ones((1, 8, 4), np.float32)
     assert np.array_equal(cqs.attention(x, x, x, progress=True), cqs.attention(x, x, x))
+
+
+def test_a_time_limit_while_the_bar_is_written_ends_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Slow(io.StringIO):
+        def write(self, text: str) -> int:
+            raise TimeoutError("time is up")
+
+    monkeypatch.setattr("sys.stderr", Slow())
+    x = np.ones((1, 8, 4), np.float32)
+    with pytest.raises(TimeoutError, match="time is up"):
+        cqs.attention(x, x, x, progress=True)
