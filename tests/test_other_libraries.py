@@ -10,7 +10,7 @@ import pytest
 
 import cqs
 from cqs.backend.views import may_overlap, overlaps_itself
-from cqs.errors import BackendError, DTypeError, SourceError
+from cqs.errors import BackendError, DTypeError, OptionError, SourceError
 from cqs.host_arrays import by_dlpack
 from cqs.testing import assert_exact
 
@@ -122,6 +122,14 @@ def test_missing_values_inside_a_lazy_array_are_not_read_as_numbers() -> None:
     assert_exact(cqs.attention(Q, K, dask.from_array(np.ma.masked_greater(V, 99), chunks=10)), Q, K, V)
     with pytest.raises(SourceError, match="`v` has missing values"):
         cqs.attention(Q, K, dask.from_array(np.ma.masked_greater(V, 1), chunks=10))
+
+
+def test_masks_that_are_made_of_arrays_drop_no_mask_of_those() -> None:
+    dask = pytest.importorskip("dask.array")
+    with pytest.raises(BackendError, match="`mask` must be an array without a mask of its own"):
+        cqs.attention(Q, K, V, mask=dask.from_array(np.ma.array(np.ones((N, N), bool), mask=np.eye(N))))
+    with pytest.raises(OptionError, match="`indices` must be a plain array"):
+        cqs.masks.KeyLists([np.arange(3).view(Masked)] * N)
 
 
 def test_a_unit_of_slices_is_not_dropped() -> None:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
+from cqs.checks import has_own_mask
 from cqs.errors import OptionError, ShapeError
 from cqs.graphs import untraced
 from cqs.masks.bands import FARTHEST
@@ -221,7 +222,7 @@ def _check_rows(given: Any) -> None:
     """Refuse nested lists of unequal lengths, and masked arrays, whose masks NumPy would drop."""
     level = [given]
     while level:
-        if any(isinstance(x, np.ma.MaskedArray) for x in level):
+        if any(map(has_own_mask, level)):
             raise OptionError.of("indices", "be a plain array", "MaskedArray", "give `x.astype(int).filled(-1)`")
         lengths = set(map(length_hint, level)) if len(level) > 1 else {0}
         if len(lengths) > 1 or getattr(level[0], "is_nested", False):
