@@ -48,7 +48,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     is_lazy = _is_large_and_lazy(array)
     if hasattr(array, "to_numpy") and not is_lazy:  # pandas, Polars, xarray
         array = array.to_numpy()
-    if is_dask_array(array) and not is_lazy:  # whose chunks may have masks
+    if bool(is_dask_array(array)) and not is_lazy:  # whose chunks may have masks
         array = array.compute()
     if hasattr(array, "toarray"):
         rule, remedy = "have a value for every pair", "give `x.toarray()`"
