@@ -91,8 +91,8 @@ def attention(
     ----------
     q : array or path, `(*B, H, T, D)`
         Queries, in float16, bfloat16, float32 or float64: an array of NumPy, PyTorch, JAX, CuPy or another array-API
-        library, an array on disk (Zarr, h5py, or any object with a shape, a dtype and slices), or the path of a `.npy`
-        file or a Zarr array. NumPy arrays may be read-only and have any strides.
+        library, an array on disk (Zarr, h5py, or anything with a shape, a NumPy dtype and slices), or the path of a
+        `.npy` file or a Zarr array. NumPy arrays may be read-only and have any strides.
     k, v : array or path, `(*B, G, S, D)` and `(*B, G, S, E)`
         Keys and values, of the same library, device and dtype as q. H must be a multiple of G: query heads h*H/G to
         (h+1)*H/G - 1 share key head h (grouped-query attention). E may differ from D, and S from T.

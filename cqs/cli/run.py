@@ -57,8 +57,8 @@ may OUT.unfinished.lock. It has the layout and dtype of the inputs, but float32
 for bfloat16, which these files cannot hold. An old --lse file is removed just
 before OUT is replaced. With --job the same command resumes where it was
 interrupted; with --tasks as well it computes only those, as one of several
-machines, and writes no output: that does the run without --tasks. `cqs job
-DIR` says how far a job has come.
+machines, and writes no output: that does the run without --tasks.
+`cqs job DIR` says how far a job has come.
 
 examples:
   cqs run q.npy k.npy v.npy -o out.npy --causal --memory 256MiB

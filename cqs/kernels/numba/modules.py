@@ -44,7 +44,7 @@ def numba_remedy() -> str | None:
         from numba import njit
 
         njit(cache=True)(missing)
-        njit("int64()")(lambda: 0)  # only to compile does Numba import the parts that need a NumPy which it knows
+        njit("int64()")(lambda: 0)  # beside a NumPy that is too new, Numba may fail only when it compiles
     except Exception as error:
         return _remedy(str(error))
     return None
