@@ -16,7 +16,7 @@ from test_sources_slices import Sliced
 import cqs
 from cqs.cli.files import MappedFiles, check_output, read_archive, read_array, refuse_unfinished
 from cqs.errors import BackendError, CQSError, OptionError, OutputError, SourceError
-from cqs.sources import NpyOutput, unfinished, zarr_output
+from cqs.sources import NpyOutput, file_locks, unfinished, zarr_output
 from cqs.sources.opening import open_input
 
 h5py, zarr = pytest.importorskip("h5py"), pytest.importorskip("zarr")
@@ -73,7 +73,7 @@ def test_a_link_with_the_name_of_the_unfinished_array_is_not_followed(tmp_path: 
     (tmp_path / "mine").mkdir()
     (tmp_path / "out.zarr.unfinished").symlink_to(tmp_path / "mine")
     with pytest.raises(OSError, match="unfinished"):  # otherwise `hold` would try for ever
-        unfinished._opened(tmp_path / "out.zarr.unfinished", is_directory=True)
+        file_locks._opened(tmp_path / "out.zarr.unfinished", is_directory=True)
 
 
 @posix
@@ -89,7 +89,7 @@ def test_a_file_that_is_removed_before_it_is_locked_is_made_again(tmp_path: Path
         monkeypatch.undo()
         (tmp_path / "out.npy.unfinished").unlink()
 
-    monkeypatch.setattr(unfinished, "_lock", remove)
+    monkeypatch.setattr(file_locks, "_lock", remove)
     NpyOutput.create(tmp_path / "out.npy", X.shape, X.dtype).finish()
 
 

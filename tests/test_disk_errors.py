@@ -231,7 +231,7 @@ def test_a_forked_child_keeps_a_file_with_the_number_of_an_earlier_output(tmp_pa
     script = """
 import os, pathlib
 from cqs.sources.unfinished import hold
-number = hold(pathlib.Path("out.npy"))
+number = hold(pathlib.Path("out.npy")).descriptor
 os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT), number)
 os.wait() if os.fork() else os.write(number, b"kept")
 """

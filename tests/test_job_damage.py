@@ -18,7 +18,7 @@ from cqs.engines import LocalEngine
 from cqs.errors import OptionError, SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
-from cqs.sources.unfinished import hold, release
+from cqs.sources.unfinished import hold
 from cqs.testing import assert_exact
 from cqs.worker import Worker
 
@@ -207,7 +207,7 @@ def test_a_result_that_another_run_is_writing_is_left_to_it(qkv: Arrays, job: Pa
     try:
         assert cqs.work(*qkv, job=job) == 1
     finally:
-        release(held, job / "results" / "000003.npz")
+        held.release()
     assert cqs.work(*qkv, job=job) == 0
 
 
@@ -271,10 +271,10 @@ def test_results_outlast_a_disk_that_cannot_read(qkv: Arrays, job: Path, monkeyp
 
 @pytest.mark.usefixtures("ctrl_c_is_heard")
 def test_ctrl_c_waits_for_a_result_that_is_being_saved(qkv: Arrays, job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(path: Path, try_hold: Any = records.try_hold) -> int:
-        descriptor = try_hold(path)
+    def interrupted(path: Path, try_hold: Any = records.try_hold) -> Any:
+        held = try_hold(path)
         signal.raise_signal(signal.SIGINT)
-        return descriptor
+        return held
 
     monkeypatch.setattr(records, "try_hold", interrupted)
     with pytest.raises(KeyboardInterrupt):

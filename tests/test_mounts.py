@@ -17,7 +17,7 @@ from systems import failing, needs_unix
 
 import cqs
 from cqs.errors import OptionError, OutputError, SourceError
-from cqs.sources import NpyOutput, ZarrFileOutput, open_input, unfinished
+from cqs.sources import NpyOutput, ZarrFileOutput, file_locks, open_input, unfinished
 from cqs.sources.files import Stamp
 from cqs.sources.overlap import is_same_file
 
@@ -41,7 +41,7 @@ def chunks_of(directory: Path) -> list[Path]:
 
 @needs_unix
 def test_a_file_of_another_run_is_not_kept_although_it_has_the_same_inode(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(unfinished, "_lock", lambda _: None)
+    monkeypatch.setattr(file_locks, "_lock", lambda _: None)
     monkeypatch.setattr(os.path, "samestat", lambda *_: True)
     np.save(target := tmp_path / "out.npy", -X)
     first = NpyOutput.create(target, X.shape, X.dtype)

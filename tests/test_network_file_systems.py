@@ -3,6 +3,7 @@
 import errno
 import os
 import pickle
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from systems import failing, needs_unix
 
 import cqs
 from cqs.errors import OutputError, SourceError
-from cqs.sources import NpyOutput, ZarrFileOutput, open_input, unfinished
+from cqs.sources import NpyOutput, ZarrFileOutput, file_locks, open_input, unfinished
 from cqs.sources.files import Stamp
 
 X = np.random.default_rng(0).standard_normal((2, 60, 4), dtype=np.float32)
@@ -69,8 +70,8 @@ def test_an_input_that_another_machine_has_replaced_is_called_changed(tmp_path: 
 
 @needs_unix
 def test_a_second_writer_of_an_array_is_refused_without_locks_of_directories(tmp_path: Path, monkeypatch: Any) -> None:
-    lock = unfinished._lock
-    monkeypatch.setattr(unfinished, "_lock", lambda descriptor: os.path.isdir(descriptor) or lock(descriptor))
+    lock = file_locks._lock
+    monkeypatch.setattr(file_locks, "_lock", lambda descriptor: os.path.isdir(descriptor) or lock(descriptor))
     first = ZarrFileOutput.create(path := tmp_path / "out.zarr", X.shape, X.dtype)
     first.write(None, 0, 60, X)
     with pytest.raises(OutputError, match=r"another run is writing it.*remove out\.zarr\.unfinished\.lock"):
@@ -90,7 +91,7 @@ def test_no_lock_is_left_if_the_directory_cannot_be_made(tmp_path: Path) -> None
 @needs_unix
 def test_a_run_that_fails_does_not_remove_the_complete_array_of_another(tmp_path: Path, monkeypatch: Any) -> None:
     """Its machine still finds that array under the name that it had before it was complete."""
-    monkeypatch.setattr(unfinished, "_lock", lambda _: None)
+    monkeypatch.setattr(file_locks, "_lock", lambda _: None)
     first, second = (ZarrFileOutput.create(tmp_path / "out.zarr", X.shape, X.dtype) for _ in range(2))
     second.write(None, 0, 60, X)
     second.finish()
@@ -147,14 +148,69 @@ def test_the_lock_of_an_array_is_open_to_all_who_may_replace_it(tmp_path: Path) 
 
 @needs_unix
 def test_a_time_limit_while_an_array_is_locked_ends_the_call(tmp_path: Path, monkeypatch: Any) -> None:
-    def alarm(path: Path, is_directory: bool, real: Any = unfinished._opened) -> Any:
+    def alarm(path: Path, is_directory: bool, real: Any = file_locks._opened) -> Any:
         if not is_directory:
             raise TimeoutError("time is up")
         return real(path, is_directory)
 
-    monkeypatch.setattr(unfinished, "_opened", alarm)
+    monkeypatch.setattr(file_locks, "_opened", alarm)
     with pytest.raises(OSError, match="time is up"):
         cqs.attention(X, X, X, out=tmp_path / "out.zarr")
+
+
+@needs_unix
+def test_a_refused_run_opens_the_file_in_another_way_than_its_writer(tmp_path: Path, monkeypatch: Any) -> None:
+    """Else SMB would give both the same handle, and drop the lock when the refused one closes it."""
+    ways = []
+
+    def noted(path: Path, flags: int, *others: int, real: Any = os.open) -> Any:
+        descriptor = real(path, flags, *others)
+        ways.append(flags & ~(os.O_CREAT | os.O_EXCL))
+        return descriptor
+
+    monkeypatch.setattr(os, "open", noted)
+    held = unfinished.hold(tmp_path / "out.npy")
+    assert unfinished.try_hold(tmp_path / "out.npy") is None
+    held.release()
+    assert len(set(ways)) == len(ways) == 2
+
+
+@needs_unix
+def test_no_lock_is_left_where_files_are_created_when_they_are_first_closed(tmp_path: Path, monkeypatch: Any) -> None:
+    """As on rclone and SeaweedFS, which do so even if the file was removed before."""
+    held = unfinished.hold(tmp_path / "out.zarr", is_directory=True)
+    lock = tmp_path / "out.zarr.unfinished.lock"
+    waiting = {lock.stat().st_ino}
+
+    def close(descriptor: int, real: Any = os.close) -> None:
+        if (status := os.fstat(descriptor)).st_ino in waiting:
+            lock.touch()
+            waiting.difference_update({status.st_ino} if status.st_size else ())  # an empty one is put off
+        real(descriptor)
+
+    with monkeypatch.context() as mount:
+        mount.setattr(os, "close", close)
+        held.release()
+    assert not waiting
+    assert not lock.exists()
+
+
+@needs_unix
+@pytest.mark.usefixtures("ctrl_c_is_heard")
+@pytest.mark.parametrize("step", ["try_lock", "forget"])
+def test_ctrl_c_between_steps_of_locking_leaves_nothing(step: str, tmp_path: Path, monkeypatch: Any) -> None:
+    real = getattr(unfinished, step)
+
+    def interrupted(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        result = real(*arguments)
+        signal.raise_signal(signal.SIGINT)
+        return result
+
+    monkeypatch.setattr(unfinished, step, interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        ZarrFileOutput.create(tmp_path / "out.zarr", X.shape, X.dtype).abandon()
+    assert os.listdir(tmp_path) == []
 
 
 @needs_unix

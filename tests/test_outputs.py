@@ -21,7 +21,7 @@ from systems import IS_WINDOWS, KILL_SELF, KILLED, link, needs_unix
 import cqs
 from cqs.errors import BackendError, DTypeError, OptionError, OutputError, ShapeError, SourceError
 from cqs.sources import NpyOutput, ZarrFileOutput, ZarrOutput
-from cqs.sources.unfinished import hold, release
+from cqs.sources.unfinished import hold
 from cqs.sources.zarr_output import output_chunks
 
 RNG = np.random.default_rng(0)
@@ -326,7 +326,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, stdout=subprocess.DEVNULL, timeout=60, check=False)
     try:
-        release(hold(tmp_path / "out.npy"), tmp_path / "out.npy")
+        hold(tmp_path / "out.npy").release()
     finally:
         os.kill(int((tmp_path / "child").read_text()), signal.SIGKILL)
 

@@ -22,7 +22,7 @@ from cqs.partial import Partial
 from cqs.schedule import Task
 from cqs.sources import byte_parts
 from cqs.sources.files import reason_of
-from cqs.sources.unfinished import discard, keep, try_hold
+from cqs.sources.unfinished import try_hold
 from cqs.worker import TaskResult
 
 __all__ = ["is_whole", "read_result", "write_result"]
@@ -50,10 +50,9 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
         If the disk is full or fails. No file is left then.
     """
     try:
-        descriptor = try_hold(path)
-        if descriptor is None:
+        if (held := try_hold(path)) is None:
             return 0
-        file = os.fdopen(descriptor, "r+b")
+        file = os.fdopen(held.descriptor, "r+b")
         try:
             file.truncate(0)  # a killed run may have left a part
             with zipfile.ZipFile(file, "w") as archive:
@@ -65,9 +64,9 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
                 _write(archive, "rest", [p.rest[..., None] for p in partials], is_vector=True)
             n_bytes = file.tell()
         except BaseException:
-            discard(file, path)
+            held.discard(file)
             raise
-        is_kept = keep(file, path)
+        is_kept = held.keep(file)
     except OSError as error:
         if error.errno == errno.ESTALE:  # on NFS without locks: a run on another machine has replaced the file
             return 0

@@ -15,7 +15,7 @@ from cqs.sources.files import is_full, reason_of, refuse_full, write_at
 from cqs.sources.npy import runs
 from cqs.sources.output import byte_parts
 from cqs.sources.pieces import bounds_of
-from cqs.sources.unfinished import discard, hold, keep, replaced_error, unfinished_of
+from cqs.sources.unfinished import Hold, hold, replaced_error, unfinished_of
 from cqs.types import HeadIndex
 
 __all__ = ["NpyOutput"]
@@ -44,6 +44,7 @@ class NpyOutput:
     path: Path
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
+    _held: Hold
     _file: Any
     _header: bytes
     _replaces: bool
@@ -59,18 +60,19 @@ class NpyOutput:
         """
         target, dtype = Path(os.path.realpath(path)), np.dtype(dtype)
         header, n_bytes = _header_of(shape, dtype), prod(shape) * dtype.itemsize
-        file = os.fdopen(hold(target), "r+b", buffering=0)  # closed by `finish` or `abandon`
+        held = hold(target)
+        file = os.fdopen(held.descriptor, "r+b", buffering=0)  # closed by `finish` or `abandon`
         try:
             file.truncate(0)
             refuse_full(target.parent, len(header) + n_bytes)
             _claim(file, len(header) + n_bytes)
         except OSError as error:
-            discard(file, target)
+            held.discard(file)
             raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
         except BaseException:  # such as Ctrl-C, since reserving space may take long
-            discard(file, target)
+            held.discard(file)
             raise
-        return cls(target, shape, dtype, file, header, os.path.exists(target))
+        return cls(target, shape, dtype, held, file, header, os.path.exists(target))
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write some rows, of some heads or all heads. If they must be copied first, this is done in small parts.
@@ -103,7 +105,7 @@ class NpyOutput:
         try:
             self._write_from(memoryview(self._header), 0)
             os.fsync(self._file.fileno())
-            is_kept = keep(self._file, self.path, self._replaces, self._header)
+            is_kept = self._held.keep(self._file, self._replaces, self._header)
         except OutputError:
             self.abandon()
             raise
@@ -125,7 +127,7 @@ class NpyOutput:
     def abandon(self) -> None:
         """Remove the unfinished file. Do nothing if the output was already finished or abandoned."""
         if not self._file.closed:  # the lock is still held, so the unfinished file belongs to this run
-            discard(self._file, self.path)
+            self._held.discard(self._file)
 
     def _write_from(self, buffer: memoryview, offset: int) -> None:
         while buffer:

@@ -24,7 +24,7 @@ from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
-from cqs.sources.unfinished import hold, release, rename, replaced_error, unfinished_of
+from cqs.sources.unfinished import Hold, hold, rename, replaced_error, unfinished_of
 from cqs.sources.zarr_stores import current_of, directory_of, import_zarr, read_again
 from cqs.sources.zarrs import A_CHUNK, A_FILE, PLAIN_WRITE, Layout, layout_of
 from cqs.types import HeadIndex
@@ -233,7 +233,7 @@ class ZarrFileOutput(ZarrOutput):
     """
 
     path: Path
-    _lock: list[int]
+    _held: list[Hold]  # empty once it is released
     _replaces: bool
 
     @property
@@ -255,12 +255,12 @@ class ZarrFileOutput(ZarrOutput):
             If the array cannot be written, the disk has no room for it, or another run is writing it.
         """
         zarr, target, dtype = import_zarr(), Path(os.path.realpath(path)), np.dtype(dtype)
-        lock, unfinished, run = None, unfinished_of(target), uuid.uuid4().hex
+        held, unfinished, run = None, unfinished_of(target), uuid.uuid4().hex
         attributes: dict[str, str] = {}
         mark(attributes, is_complete=False, run=run)
         try:
             with delayed_interrupts():
-                lock = hold(target, is_directory=True)
+                held = hold(target, is_directory=True)
             for entry in unfinished.iterdir():  # left by a killed run
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
             refuse_full(target.parent, prod(shape) * dtype.itemsize)
@@ -275,14 +275,14 @@ class ZarrFileOutput(ZarrOutput):
                 attributes=attributes,
             )
         except BaseException as error:
-            if lock is None:
+            if held is None:
                 raise
             shutil.rmtree(unfinished, ignore_errors=True)
-            release(lock, target)
+            held.release()
             if not isinstance(error, Exception):
                 raise
             raise _failed(str(target), error) from error
-        return cls(array, layout_of(array, "out"), target, [lock], os.path.exists(target), _run=run)
+        return cls(array, layout_of(array, "out"), target, [held], os.path.exists(target), _run=run)
 
     def write(self, lead: HeadIndex, start: int, stop: int, rows: npt.NDArray[Any]) -> None:
         """Write some rows, see `ZarrOutput.write`, unless the directory was removed or another run has taken it."""
@@ -317,7 +317,7 @@ class ZarrFileOutput(ZarrOutput):
             remedy = f"the complete output is {unfinished}, and may be renamed" if is_whole else _TORN
             raise OutputError(f"{self.path} cannot be written: {error.strerror or error}; {remedy}") from error
         finally:
-            release(self._lock.pop(), self.path)
+            self._held.pop().release()
         return import_zarr().open_array(self.path, mode="r")
 
     def abandon(self) -> None:
@@ -326,11 +326,11 @@ class ZarrFileOutput(ZarrOutput):
 
     def _remove(self, is_marked: bool) -> None:
         """Abandon it. A complete array stays unless this run marked it: on NFS, a name may outlast a renaming."""
-        if self._lock:
+        if self._held:
             with suppress(OutputError):  # if the disk fails, an earlier error has said so
                 if (owner := self._owner()) in (None, self._run) or (is_marked and owner == _NO_RUN):
                     shutil.rmtree(unfinished_of(self.path), ignore_errors=True)
-            release(self._lock.pop(), self.path)
+            self._held.pop().release()
 
     def _owner(self) -> str | None:
         """Return the run that the unfinished directory belongs to. It is another only where locks have no effect."""
