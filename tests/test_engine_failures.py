@@ -109,6 +109,17 @@ def test_an_error_in_progress_is_raised_and_ends_every_thread(n_threads: int) ->
     assert set(threading.enumerate()) <= before
 
 
+def doubled(scores: Any, *_: Any) -> Any:
+    return 2 * scores
+
+
+def test_a_function_from_before_a_reload_is_called_so(processes: ProcessPoolExecutor, monkeypatch: Any) -> None:
+    old, x = doubled, np.ones((2, 64, 8), np.float32)
+    monkeypatch.setitem(globals(), "doubled", max)
+    with pytest.raises(OptionError, match="if it was defined again or reloaded, give the new one"):
+        cqs.attention(x, x, x, score_mod=old, engine=processes)
+
+
 @pytest.mark.parametrize("option", ["score_mod", "mask"])
 def test_a_function_that_cannot_be_pickled_is_refused(option: str, processes: ProcessPoolExecutor) -> None:
     def unnamed(*of: Any) -> Any:

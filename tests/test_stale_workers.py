@@ -9,9 +9,10 @@ import pytest
 
 from cqs.functions.global_values import difference_in_globals, samples_of
 from cqs.masks import Predicate
+from cqs.masks.samples import code_of_caller
 
 CELL = """
-from functools import partial
+from functools import cache, partial
 import numpy as np
 WIDTH = 5
 def near(i, j, step=1): return abs(i - j) < 2 * WIDTH * step + sum(n in {7, 8} for n in range(9))
@@ -19,6 +20,9 @@ quiet, of_first = np.errstate(all="ignore")(near), partial(near, 0)
 def by_decorated(i, j): return quiet(i, j)
 def by_partial(i, j): return of_first(j)
 def by_default(i, j, inner=near): return inner(i, j)
+cached, vectorized = cache(near), np.vectorize(near)
+def by_cached(i, j): return cached(i, j)
+def by_vectorized(i, j): return vectorized(i, j)
 as_argument = partial(lambda inner, i, j: inner(j), of_first)
 """
 
@@ -28,13 +32,36 @@ def defined(name: str, cell: str) -> list[Any]:
     return [variables[name]]
 
 
-@pytest.mark.parametrize("name", ["near", "by_decorated", "by_partial", "by_default", "as_argument"])
+@pytest.mark.parametrize(
+    "name", ["near", "by_decorated", "by_partial", "by_default", "by_cached", "by_vectorized", "as_argument"]
+)
 def test_an_edited_cell_is_noticed(name: str) -> None:
     samples = samples_of(defined(name, CELL))
     assert difference_in_globals(samples, defined(name, f"# moved by a line\n{CELL}")) is None
     assert "global `WIDTH`" in difference_in_globals(samples, defined(name, CELL.replace("= 5", "= 50")))
     for edit in (("step=1", "step=3"), ("<", "<="), ("2 *", "3 *"), ("7,", "6,")):
         assert "another definition of `near`" in difference_in_globals(samples, defined(name, CELL.replace(*edit)))
+
+
+@pytest.mark.parametrize("name", ["band", "inherited", "joined"])
+def test_so_is_a_method_of_a_mask(name: str) -> None:
+    cell = """
+from cqs.masks import Causal
+from cqs.masks.evaluated import EvaluatedMask
+WIDTH = 5
+class Band(EvaluatedMask):
+    def visible(self, i, j): return abs(i - j) < WIDTH
+class Inherited(Band): pass
+band, inherited, joined = Band(), Inherited(), Causal() & ~Band()
+"""
+
+    def code(cell: str) -> list[object]:
+        return code_of_caller(*defined(name, cell))
+
+    samples = samples_of(code(cell))
+    assert difference_in_globals(samples, code(cell)) is None
+    assert "another definition of `Band.visible`" in difference_in_globals(samples, code(cell.replace("<", "<=")))
+    assert "global `WIDTH`" in difference_in_globals(samples, code(cell.replace("5", "6")))
 
 
 def test_so_is_either_of_two_lambdas() -> None:

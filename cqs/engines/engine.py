@@ -28,7 +28,7 @@ from cqs.errors import OptionError
 from cqs.feeds import Feed, ReadAhead
 from cqs.functions.global_values import Samples, difference_in_globals, samples_of
 from cqs.machine import available_cpus
-from cqs.masks.samples import parts_of_caller
+from cqs.masks.samples import code_of_caller
 from cqs.schedule import Plan, Setting, Task
 from cqs.schedule.teams import stages
 from cqs.sources.hdf5 import holds_hdf5_lock, refuse_other_threads
@@ -295,7 +295,7 @@ def _this_process() -> _Process:
 def _functions_of(worker: Worker) -> list[object]:
     """Return what may hold functions of the caller. A worker of the caller's own class need not show any."""
     problem, scores = (getattr(worker, name, None) for name in ("problem", "scores"))
-    return [*parts_of_caller(getattr(problem, "mask", None)), getattr(scores, "score_mod", None)]
+    return [*code_of_caller(getattr(problem, "mask", None)), getattr(scores, "score_mod", None)]
 
 
 def _run_on_own_threads(

@@ -68,6 +68,8 @@ def explained_pickling() -> Iterator[None]:
         rule = "be able to pickle what its workers are to run"
         remedy = "define the functions of a `score_mod` or `Predicate` with `def`, at the top of a module"
         remedy += " that the workers can import, and give them their values by `functools.partial`"
+        if "not the same object" in str(reason):
+            remedy = f"if it was defined again or reloaded, give the new one, and start a new pool; else {remedy}"
         raise OptionError.of("engine", rule, f"{type(reason).__name__}: {reason}", remedy) from error
 
 

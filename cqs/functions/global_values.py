@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
+from inspect import getattr_static
 from math import prod
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ _ROUNDING = 1e-6  # of its largest number, by which a table may differ that anot
 # Stands in place of a variable's name. Bytecode is only compared if the same Python has compiled it.
 _DEFINITION = f"code of Python {sys.hexversion:x} {sys.flags.optimize}"
 _BOUND = "a function of"  # begins the sample of a closure or `partial`
-_INNER = "function", "func", "__func__", "__wrapped__"  # of our own wrappers, `partial`, methods and decorators
+_INNER = "function", "func", "pyfunc", "__func__", "__wrapped__"  # of wrappers: ours, `partial`, methods and decorators
 
 
 class _Sample(NamedTuple):
@@ -92,10 +93,16 @@ def _with_helpers(functions: Iterable[object]) -> list[FunctionType]:
     found = [x for outer in functions for x in _unwrapped(outer)]
     for function in found:  # which grows
         used = *map(function.__globals__.get, _names(function.__code__, "LOAD_GLOBAL")), *_defaults(function)
-        for helper in (x for value in used if isinstance(value, FunctionType | partial) for x in _unwrapped(value)):
+        for helper in (x for value in used if _is_function(value) for x in _unwrapped(value)):
             if helper.__module__ == function.__module__ and helper not in found:
                 found.append(helper)
     return found
+
+
+def _is_function(x: object) -> bool:
+    """Whether a value is a function, a `partial`, or what a decorator such as `functools.cache` has made of one."""
+    wrapped = getattr_static(x, "__wrapped__", None) if callable(x) else None
+    return isinstance(x, FunctionType | partial | np.vectorize) or isinstance(wrapped, FunctionType)
 
 
 def _form_of(x: object) -> object:
@@ -115,7 +122,7 @@ def _unwrapped(outer: Any) -> Iterator[FunctionType]:
     """Yield the Python functions that a callable is made of."""
     given = (*outer.args, *outer.keywords.values()) if isinstance(outer, partial) else ()
     yield from (x for x in (outer, type(outer).__call__) if isinstance(x, FunctionType))
-    yield from (x for value in given if isinstance(value, FunctionType | partial) for x in _unwrapped(value))
+    yield from (x for value in given if _is_function(value) for x in _unwrapped(value))
     for name in _INNER:
         if name in dir(outer):  # unlike `hasattr`, this ends for objects that make up any attribute
             yield from _unwrapped(getattr(outer, name, None))

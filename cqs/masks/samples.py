@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from itertools import count
 from math import gcd, prod
+from types import FunctionType
 
 import numpy as np
 
@@ -15,7 +16,15 @@ from cqs.masks.mask import Mask
 from cqs.masks.runs import merged
 from cqs.types import Integers
 
-__all__ = ["check_overrides", "check_subclasses", "parts_of_caller", "sample_of", "some_heads", "some_pairs"]
+__all__ = [
+    "check_overrides",
+    "check_subclasses",
+    "code_of_caller",
+    "parts_of_caller",
+    "sample_of",
+    "some_heads",
+    "some_pairs",
+]
 
 _MOST_HEADS = 8
 _MOST_EDGES, _NEAR = 4, 16  # edges of a query that are tried, and keys on each side of them
@@ -33,6 +42,14 @@ def parts_of_caller(mask: object) -> list[Mask]:
         else:
             pending += operands_of(part)[::-1]
     return found
+
+
+def code_of_caller(mask: object) -> list[object]:
+    """Return the `parts_of_caller`, and the methods that the caller has written for them, except special ones."""
+    parts = parts_of_caller(mask)
+    kinds = dict.fromkeys(kind for part in parts for kind in type(part).__mro__ if _is_of_caller(kind))
+    named = (item for kind in kinds for item in vars(kind).items())
+    return [*parts, *(x for name, x in named if isinstance(x, FunctionType) and not name.startswith("__"))]
 
 
 def _is_of_caller(code: object) -> bool:
