@@ -177,3 +177,9 @@ def test_segments_that_jax_traces_cannot_be_read_yet() -> None:
     jax = pytest.importorskip("jax")
     with pytest.raises(BackendError, match="`mask` must hold numbers, got a value that JAX traces"):
         jax.jit(lambda ids: Documents.from_segments(ids).lengths)(np.arange(4))
+
+
+@pytest.mark.parametrize("ids", [{0: 7, 1: 7, 2: 9}, {7, 9}])
+def test_segments_without_an_order_of_tokens_are_refused(ids: Any) -> None:
+    with pytest.raises(OptionError, match="`ids` must be a sequence"):
+        Documents.from_segments(ids)
