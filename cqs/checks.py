@@ -20,6 +20,7 @@ __all__ = [
     "has_own_mask",
     "is_distributed",
     "refuse_distributed",
+    "refuse_masked_answer",
     "refuse_ref",
     "refuse_units",
     "true_or_false",
@@ -114,6 +115,13 @@ def refuse_ref(name: str, x: object) -> None:
 def has_own_mask(x: object) -> bool:
     """Whether an object is a masked array of NumPy or Astropy. `np.asarray` would drop its mask."""
     return isinstance(x, np.ndarray) and hasattr(type(x), "mask") and hasattr(type(x), "filled")
+
+
+def refuse_masked_answer(name: str, answer: object, hiding: str) -> None:
+    """Refuse a masked array that a caller's function has returned. `hiding` is the answer that hides a pair."""
+    if has_own_mask(answer):
+        remedy = f"fill it, as in `x.filled({hiding})`, which hides the masked pairs"
+        raise BackendError.of(name, "return an array without a mask of its own", type(answer).__name__, remedy)
 
 
 def refuse_units(name: str, x: object) -> None:

@@ -5,13 +5,14 @@ import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 import pytest
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import BackendError, OptionError
 from cqs.functions.probing import needed_calling, some_tokens
 from cqs.masks import Predicate
 
@@ -246,3 +247,43 @@ def test_a_wrapper_is_checked_again_only_around_another_function(monkeypatch: py
     monkeypatch.setattr("cqs.functions.probing._dependent_pair", lambda *arguments: checked.append(arguments))
     cqs.plan(X, X, X, mask=shifted(causal))
     assert not checked
+
+
+@pytest.mark.parametrize("old", ["d / 20", "inner(d)", "d / max(table)"])
+def test_a_function_is_tried_again_if_a_module_that_it_calls_was_reloaded(old: str) -> None:
+    def score_mod(s: Any, b: int, h: int, i: Any, j: Any) -> Any:
+        return s - mine.penalty(abs(i - j))
+
+    mine = ModuleType("mine")
+    source = f"table = [20]\ndef inner(d): return d / 20\ndef penalty(d): return {old}"
+    exec(source, vars(mine))
+    cqs.attention(X, X, X, score_mod=score_mod)
+    exec(source.replace("d /", "(d - d.max()) /"), vars(mine))
+    with pytest.raises(OptionError, match="`score_mod` must answer for each pair of query and key alone"):
+        cqs.attention(X, X, X, score_mod=score_mod)
+
+
+TABLE = np.random.default_rng(1).standard_normal((T, T), np.float32)
+
+
+def test_answers_with_a_mask_of_their_own_are_refused_before_the_run() -> None:
+    table = np.ma.masked_greater(TABLE, 1)
+    with pytest.raises(BackendError, match=r"`score_mod` must return an array without a mask .*filled\(-np\.inf\)"):
+        cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: s + table[i, j], on_event=pytest.fail)
+    with pytest.raises(BackendError, match=r"`mask` must return an array without a mask .*filled\(False\)"):
+        cqs.plan(X, X, X, mask=Predicate(lambda b, h, i, j: table[i, j] > 0))
+    out = cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: (s + table[i, j]).filled(-np.inf))
+    cqs.testing.assert_exact(out, X, X, X, mask=TABLE <= 1, bias=TABLE)
+
+
+@pytest.mark.parametrize("kernel", ["auto", "blockwise"])
+@pytest.mark.parametrize(("library", "kind"), [("pandas", "DataFrame"), ("xarray", "DataArray")])
+def test_scores_may_come_back_with_labels(library: str, kind: str, kernel: str) -> None:
+    labelled = getattr(pytest.importorskip(library), kind)
+    out = cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: s + labelled(TABLE[i, j]), kernel=kernel)
+    cqs.testing.assert_exact(out, X, X, X, bias=TABLE)
+
+
+def test_scores_that_come_back_as_python_objects_are_refused() -> None:
+    with pytest.raises(OptionError, match=r"must return scores, got Python objects; end with `\.astype"):
+        cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: np.frompyfunc(abs, 1, 1)(s))

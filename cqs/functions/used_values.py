@@ -62,6 +62,9 @@ def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tupl
     if not isinstance(function, FunctionType) or depth == 0 or vars(function) or (used := _used_by(function)) is None:
         return ()
     parts = [_part_of_identity(x, depth - 1) for x in used if not isinstance(x, ModuleType)]
+    names, modules = function.__code__.co_names, [vars(x) for x in used if isinstance(x, ModuleType)]
+    helpers = [x for of_module in modules for name in names if isinstance(x := of_module.get(name), FunctionType)]
+    parts += [identity_of(x, depth - 1) or (x.__code__,) for x in helpers]  # their module may be edited and reloaded
     return (function.__code__, *parts) if all(parts) else ()
 
 

@@ -13,6 +13,7 @@ import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_host
+from cqs.checks import refuse_masked_answer
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
@@ -97,9 +98,22 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     calling = needed_calling("score_mod", score_mod, arguments, lambda new: np.shape(new) == (1, 1), least, others)
     try:
         new = calling.answer(score_mod, arguments)
-        of_head(called(calling), 0, 0, scores, *tokens)
+        converted = of_head(called(calling), 0, 0, scores, *tokens)
+    except BackendError:
+        raise
     except Exception:  # raised again when it is used, unless it is written for another device
         return called(calling)
+    _check_answer(score_mod, new if is_tensor(new) else converted)
+    returns_tensors = is_tensor(like if calling.gives_tensors else new)
+    # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
+    is_of_tensors = calling.gives_tensors or returns_tensors
+    sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
+    kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors, "needs_gaps": True}
+    return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))
+
+
+def _check_answer(score_mod: ScoreMod, new: Array) -> None:
+    """Refuse a result that is not made of numbers, or whose derivatives would be lost."""
     is_trained = getattr(new, "requires_grad", False) and import_module("torch").is_grad_enabled()  # views keep it
     if is_trained and not isinstance(score_mod, Capturing):
         raise OptionError.of("score_mod", *LOST)
@@ -107,12 +121,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         raise OptionError.of("score_mod", *DUAL)
     if dtype_name(new) == "bool":
         raise OptionError.of("score_mod", "return scores", "booleans", "to hide pairs, give `mask=Predicate(function)`")
-    returns_tensors = is_tensor(like if calling.gives_tensors else new)
-    # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
-    is_of_tensors = calling.gives_tensors or returns_tensors
-    sizes = n_entries, n_heads, problem.n_queries, problem.n_keys
-    kind = {"may_be_of_pairs": is_of_tensors, "returns_tensors": returns_tensors, "needs_gaps": True}
-    return called(checked_calling("score_mod", _as_given(score_mod), answers, sizes, calling, **kind))
+    if dtype_name(new) == "object":  # as from `np.frompyfunc`
+        raise OptionError.of("score_mod", "return scores", "Python objects", "end with `.astype(scores.dtype)`")
 
 
 def tells_apart(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> tuple[bool, bool]:
@@ -251,12 +261,15 @@ def like_scores(tensor: Array, scores: Array) -> Array:
 
 
 def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_idx: Array) -> Array:
-    """Call a `score_mod` with a matrix of scores, and check the shape of its result."""
+    """Call a `score_mod` with a matrix of scores, and check its result."""
     with of_arrays("score_mod", "be a function of (score, b, h, q_idx, k_idx)"):
         new = score_mod(scores, b, h, q_idx, k_idx)
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
     if is_tensor(new) and isinstance(scores, np.ndarray):  # as do operators of tensors
         new = like_scores(new, scores)
+    if isinstance(scores, np.ndarray) and hasattr(new, "to_numpy"):  # pandas, Polars, xarray
+        new = new.to_numpy()
+    refuse_masked_answer("score_mod", new, "-np.inf")
     shape = tuple(getattr(new, "shape", ()))
     if shape != tuple(scores.shape):
         rule, got = f"return scores of the shape it is given, {tuple(scores.shape)}", shape or type(new)
