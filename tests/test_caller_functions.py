@@ -2,8 +2,10 @@
 
 import threading
 import warnings
+from bdb import BdbQuit
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count, takewhile
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -12,6 +14,7 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.engines import LocalEngine
 from cqs.errors import BackendError, OptionError
 from cqs.functions.probing import needed_calling, some_tokens
 from cqs.masks import Predicate
@@ -287,3 +290,34 @@ def test_scores_may_come_back_with_labels(library: str, kind: str, kernel: str) 
 def test_scores_that_come_back_as_python_objects_are_refused() -> None:
     with pytest.raises(OptionError, match=r"must return scores, got Python objects; end with `\.astype"):
         cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: np.frompyfunc(abs, 1, 1)(s))
+
+
+@pytest.mark.parametrize("way", ["mask", "score_mod", "gradients"])
+def test_to_quit_a_debugger_in_any_trial_ends_the_call(way: str) -> None:
+    x, engine = X[:2, :3], LocalEngine(1)
+
+    def n_calls_if_it_quits_in(last: int) -> int:
+        """Return how often the function is called; 0 if the call of attention ends well before that."""
+
+        def answer(s: Any, b: int, h: int, i: Any, j: Any) -> Any:
+            calls.append(h)
+            if len(calls) == last:
+                raise BdbQuit
+            return s * (h + 1)
+
+        calls: list[int] = []
+        try:
+            if way == "gradients":
+                tensor = pytest.importorskip("torch").tensor(x, requires_grad=True)
+                cqs.autograd.attention(tensor, tensor, tensor, score_mod=answer, engine=engine).sum().backward()
+            elif way == "mask":
+                cqs.attention(x, x, x, mask=Predicate(lambda b, h, i, j: answer(j, b, h, i, j) <= i), engine=engine)
+            else:
+                cqs.attention(x, x, x, score_mod=answer, engine=engine)
+        except BdbQuit:
+            return len(calls)
+        assert len(calls) < last
+        return 0
+
+    counts = [*takewhile(bool, map(n_calls_if_it_quits_in, count(1)))]
+    assert counts == [*range(1, max(len(counts), 5) + 1)]

@@ -1,7 +1,7 @@
 """Tensors that the functions of scores and masks capture. Imported on first use, since it needs PyTorch."""
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import prod
 from typing import Any
@@ -18,6 +18,7 @@ from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import refusing_sharded
+from cqs.functions.trials import ignoring_errors
 from cqs.locks import new_lock
 from cqs.masks import Mask
 from cqs.problem import AttentionProblem
@@ -254,7 +255,7 @@ def _noticed(
     """Call a function for the first pair of some batch entries and heads. Return what it has used."""
     for calling in Calling.TENSORS.and_later():  # some functions need whole numbers as tensors, too, or numbers alone
         noticing = Noticing()
-        with suppress(Exception):  # raised again, with an explanation, when the function is checked
+        with ignoring_errors():  # raised again, with an explanation, when the function is checked
             for b, h in heads:
                 scores, *tokens = arguments = made_up(q, problem)
                 noticing.begin(arguments)

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from cqs.functions.trials import pass_on_quit
+
 __all__ = ["inverts_truths"]
 
 
@@ -15,6 +17,7 @@ def inverts_truths(function: Callable[..., object], *numbers: int) -> bool:
     try:
         function(*map(_Number, numbers))
     except Exception as error:
+        pass_on_quit(error)
         return isinstance(error, _InvertedError)
     return False
 

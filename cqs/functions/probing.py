@@ -18,6 +18,7 @@ from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
 from cqs.functions.mixed_libraries import loses_comparison, mixes_libraries
+from cqs.functions.trials import ignoring_errors, pass_on_quit
 from cqs.functions.used_values import identity_of, uses_compiled
 from cqs.types import Booleans, Integers
 
@@ -61,6 +62,7 @@ def needed_calling(
                 of_mixed = [answer] if is_mixing else [calling.answer(function, x) for x in spoilt]
                 is_found = is_right(answer) and all(map(is_torch_array, of_mixed))
             except Exception as error:
+                pass_on_quit(error)
                 if _MAPPED in str(error):
                     _refuse_mapped(name)
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
@@ -99,7 +101,7 @@ def other_heads(n_entries: int, n_heads: int) -> list[tuple[int, int]]:
 def _is_for_jax(function: Callable[..., Any], arguments: Sequence[Any], is_right: Callable[[Any], bool]) -> bool:
     """Whether a function answers arrays of NumPy with one of JAX."""
     if "jax" in sys.modules and any(isinstance(x, np.ndarray) for x in arguments):
-        with suppress(Exception), _no_warnings():
+        with ignoring_errors(), _no_warnings():
             answer = function(*map(copy, arguments))
             return is_jax_array(answer) and is_right(answer)
     return False
@@ -194,10 +196,11 @@ def checked_calling(
     try:
         check(calling, has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
+        pass_on_quit(error)
         if not has_vmap or "unhashable" in str(error) or _UNMIXED in str(error):  # single pairs would hide these
             raise
         for other in (other for other in calling.by_pair.and_later() if other is not calling):
-            with suppress(Exception):
+            with ignoring_errors():
                 check(other, has_vmap=False)
                 return other
         raise
@@ -250,7 +253,8 @@ def _check(
     if pair is None and n_entries * n_heads > 1:
         try:
             pair = _dependent_pair(answers, calling, last, queries, keys, has_vmap)
-        except Exception:  # ignored if there is no other way: a shorter text may have no answers for its padding
+        except Exception as error:  # ignored if there is no other way: a short text may have no answers for padding
+            pass_on_quit(error)
             ask = partial(answers, Calling.PAIRS_OF_ONLY_TENSORS, *last, queries[:, None], keys)
             if "torch" in sys.modules and _has_answers(ask):
                 raise
@@ -290,14 +294,14 @@ def _is_of_one_pair(
     def ask(calling: Calling, rows: Sequence[int], columns: Sequence[int]) -> object:
         return answers(calling, *head, queries.take(rows, mode="wrap")[:, None], keys.take(columns, mode="wrap"))
 
-    with suppress(Exception), _no_warnings():
+    with ignoring_errors(), _no_warnings():
         is_mixing: bool = import_module("cqs.functions.mixing").mixes_pairs(partial(ask, max(calling, Calling.TENSORS)))
         return is_mixing and any(_has_answers(partial(ask, way, (0, 1), (0, 1))) for way in Calling.PAIRS.and_later())
     return False
 
 
 def _has_answers(ask: Callable[[], object]) -> bool:
-    with suppress(Exception), _no_warnings():
+    with ignoring_errors(), _no_warnings():
         ask()
         return True
     return False
@@ -312,7 +316,7 @@ def _dependent_pair(
         return None
     samples = _samples(queries, keys)
     if has_vmap:  # finds the few pairs that a sparse mask shows; it may round otherwise, so they are only suspects
-        with suppress(Exception), _no_warnings():
+        with ignoring_errors(), _no_warnings():
             each = answers(calling.by_pair, *head, queries[:, None], keys)
             suspects = np.argwhere(_differ(each, together, together))
             spread = suspects[:: max(len(suspects) // _FEW, 1)][:_FEW]

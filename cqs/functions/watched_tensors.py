@@ -4,7 +4,6 @@ That finds what `cqs.functions.mixed_libraries` cannot: an array that a function
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -12,6 +11,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from cqs.functions.mixing import tensors_in
+from cqs.functions.trials import ignoring_errors
 
 __all__ = ["compares_with_array"]
 
@@ -20,7 +20,7 @@ def compares_with_array(ask: Callable[[], object]) -> bool:
     """Whether a function applies `!=` to a NumPy array and a tensor that it computes. Its errors are ignored."""
     watching = _Watching()
     try:
-        with suppress(Exception), watching:
+        with ignoring_errors(), watching:
             ask()
         return any(type(x) is _Compared for x in watching.tensors)
     finally:

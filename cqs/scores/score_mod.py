@@ -1,7 +1,6 @@
 """Functions of scores that callers give, like the `score_mod` of PyTorch's FlexAttention."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
@@ -18,6 +17,7 @@ from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
+from cqs.functions.trials import ignoring_errors, pass_on_quit
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -101,7 +101,8 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
         converted = of_head(called(calling), 0, 0, scores, *tokens)
     except BackendError:
         raise
-    except Exception:  # raised again when it is used, unless it is written for another device
+    except Exception as error:  # raised again when it is used, unless it is written for another device
+        pass_on_quit(error)
         return called(calling)
     _check_answer(score_mod, new if is_tensor(new) else converted)
     returns_tensors = is_tensor(like if calling.gives_tensors else new)
@@ -134,7 +135,7 @@ def tells_apart(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> 
     if all(uses) or problem.n_batch_heads == 1 or is_empty(problem):
         return True, True
     queries, keys = np.tile(some_tokens(problem.n_queries), 2)[:, None], some_tokens(problem.n_keys)
-    with suppress(Exception), np.errstate(all="ignore"):
+    with ignoring_errors(), np.errstate(all="ignore"):
         answers = np.asarray(on_host(of_head(score_mod, 0, 0, *made_up(like, problem, queries, keys))))
         first, second = np.split(answers, 2)
         if np.allclose(first, second, rtol=1e-5, atol=1e-6, equal_nan=True):

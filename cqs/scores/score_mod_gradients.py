@@ -11,6 +11,7 @@ import numpy as np
 from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
+from cqs.functions.trials import pass_on_quit
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.scores.table_parts import Origin, TableSum, origin_of
@@ -35,6 +36,7 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
     except CQSError:
         raise
     except Exception as error:
+        pass_on_quit(error)
         rule, got = "be a function that PyTorch can differentiate", f"{type(error).__name__}: {error}"
         remedy = "write it for tensors, as in `torch.tanh(score)`, and make its tables tensors too"
         if "in-place" in got or "inplace" in got:
@@ -47,7 +49,8 @@ def _sample(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> tupl
     tokens = np.arange(2)[: problem.n_queries, None], np.arange(2)[: problem.n_keys]
     try:
         of_head(score_mod, 0, 0, *made_up(like, problem, *tokens))
-    except Exception:
+    except Exception as error:
+        pass_on_quit(error)
         return made_up(like, problem)
     return made_up(like, problem, *tokens)
 
