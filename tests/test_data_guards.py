@@ -73,7 +73,7 @@ def test_a_link_with_the_name_of_the_unfinished_array_is_not_followed(tmp_path: 
     (tmp_path / "mine").mkdir()
     (tmp_path / "out.zarr.unfinished").symlink_to(tmp_path / "mine")
     with pytest.raises(OSError, match="unfinished"):  # otherwise `hold` would try for ever
-        file_locks._opened(tmp_path / "out.zarr.unfinished", is_directory=True)
+        file_locks._opened_directory(tmp_path / "out.zarr.unfinished")
 
 
 @posix

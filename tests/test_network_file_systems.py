@@ -113,7 +113,9 @@ def test_an_array_whose_mark_cannot_be_saved_is_removed(tmp_path: Path, monkeypa
 @needs_unix
 def test_a_lock_that_is_denied_is_held_by_another_run(tmp_path: Path, monkeypatch: Any) -> None:
     """As SMB says it."""
-    monkeypatch.setattr("fcntl.flock", failing(errno.EACCES))
+    from fcntl import LOCK_UN
+
+    monkeypatch.setattr("fcntl.flock", lambda _, how: how == LOCK_UN or failing(errno.EACCES)())
     with pytest.raises(OutputError, match="another run is writing it"):
         cqs.attention(X, X, X, out=tmp_path / "out.npy")
 
@@ -148,12 +150,10 @@ def test_the_lock_of_an_array_is_open_to_all_who_may_replace_it(tmp_path: Path) 
 
 @needs_unix
 def test_a_time_limit_while_an_array_is_locked_ends_the_call(tmp_path: Path, monkeypatch: Any) -> None:
-    def alarm(path: Path, is_directory: bool, real: Any = file_locks._opened) -> Any:
-        if not is_directory:
-            raise TimeoutError("time is up")
-        return real(path, is_directory)
+    def alarm(*_: Any) -> Any:
+        raise TimeoutError("time is up")
 
-    monkeypatch.setattr(file_locks, "_opened", alarm)
+    monkeypatch.setattr(file_locks, "_opened_file", alarm)
     with pytest.raises(OSError, match="time is up"):
         cqs.attention(X, X, X, out=tmp_path / "out.zarr")
 

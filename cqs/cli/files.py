@@ -185,9 +185,16 @@ def refuse_missing(paths: Sequence[str], output: str | None = None) -> None:
 
 def _refuse_missing(name: str, path: str) -> None:
     refuse_url(name, path, "download it, or give an array of `zarr.open_array` to `cqs.attention` in Python")
-    if not os.path.lexists(path):
+    shown = path if path.isprintable() else repr(path)
+    try:
+        os.lstat(path)
+    except PermissionError as error:
+        raise OptionError.of(
+            name, "be a file that may be read", f"{shown}: {error.strerror}", "ask its owner"
+        ) from None
+    except (OSError, ValueError):
         remedy = "check its name" if os.path.isabs(path) else f"there is none of that name in {os.getcwd()}"
-        raise OptionError.of(name, "be a file that exists", path if path.isprintable() else repr(path), remedy)
+        raise OptionError.of(name, "be a file that exists", shown, remedy) from None
     refuse_pipe(name, path)
 
 

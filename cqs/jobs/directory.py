@@ -51,7 +51,7 @@ class JobDirectory:
         refuse_url("job", self.path, remedy)
         try:
             path = Path(os.path.realpath(self.path))
-            is_there(path)
+            is_there(Path(self.path))  # the system may refuse to follow a link of another user
         except (ValueError, OSError) as error:  # such as a name that is too long
             raise OptionError.of("job", "be a path", f"{self.path!r} ({error})", remedy) from None
         object.__setattr__(self, "path", path)
@@ -60,8 +60,11 @@ class JobDirectory:
         """Raise an `OptionError` if the path is taken by something else, or no job can be begun there."""
         path, text = self.path, os.fspath(self.path)
         if path.exists():
-            # in this order, since another run may write the manifest in between
-            if not path.is_dir() or not (all(map(_is_harmless, path.iterdir())) or self._manifest.exists()):
+            try:  # in this order, since another run may write the manifest in between
+                is_usable = path.is_dir() and (all(map(_is_harmless, path.iterdir())) or self._manifest.exists())
+            except PermissionError:
+                raise OptionError.of("job", "be a directory that may be read", text, "ask its owner") from None
+            if not is_usable:
                 raise OptionError.of("job", "be new, or the directory of a job", text, "choose another name")
         elif not path.parent.is_dir():
             raise OptionError.of("job", "be in a directory that exists", text, f"make {path.parent} first")
@@ -70,8 +73,10 @@ class JobDirectory:
 
     def check_writable(self) -> None:
         """Raise an `OptionError` if results cannot be saved."""
-        if not os.access(self.path if self.path.exists() else self.path.parent, os.W_OK | os.X_OK):
-            raise OptionError.of("job", "be where it may be written to", os.fspath(self.path), "choose another place")
+        place = next((x for x in (self._results, self.path) if os.path.exists(x)), self.path.parent)
+        if not os.access(place, os.W_OK | os.X_OK):
+            remedy = f"change the permissions of {place}, or choose another place"
+            raise OptionError.of("job", "be where it may be written to", os.fspath(self.path), remedy)
 
     def manifest(self) -> Manifest | None:
         """Return the manifest that `create` has written, or None if there is none yet.

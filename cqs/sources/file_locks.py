@@ -2,7 +2,9 @@
 
 import errno
 import os
-from contextlib import suppress
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cqs.sources.files import tolerated
@@ -12,33 +14,38 @@ __all__ = ["PLAINLY", "forget", "is_at", "remove_locked", "try_lock"]
 PLAINLY = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)  # flags to open exactly this file, as it is
 _MOST_TRIES = 100  # to create or open a file that other runs keep creating and renaming
 _HELD: dict[int, os.stat_result] = {}  # descriptors that hold a lock, which a forked child has to give up
-_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL)
+_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.EPERM)
 _GONE = (errno.ENOENT, errno.ESTALE)  # NFS says the second of an open file that another machine has removed
 
 
-def try_lock(path: Path, is_directory: bool = False) -> int | None:
+def try_lock(path: Path, is_directory: bool = False, mode: int = 0o666) -> int | None:
     """Create and lock a file or directory, and return its descriptor; None if another one holds the lock.
 
-    A file that a killed run has left is replaced, and a directory is used again. Call `forget` before closing it.
+    A file is created with this `mode`. What a killed run has left is replaced, except that a directory of the same user
+    is used again. Call `forget` before closing it.
     """
-    while True:
-        if (opened := _opened(path, is_directory)) is None:
+    for _ in range(_MOST_TRIES):
+        with _naming_owner(path):
+            opened = _opened_directory(path) if is_directory else _opened_file(path, mode)
+        if opened is None:
             return None
-        descriptor, is_new = opened
+        descriptor, is_ours = opened
         try:
             _lock(descriptor)
         except BlockingIOError:
             os.close(descriptor)
             return None
         is_here = is_at(path, descriptor)
-        if is_here and is_new:
+        if is_here and is_ours:
             _HELD[descriptor] = os.fstat(descriptor)
             return descriptor
         try:
             if is_here:  # left by a killed run; or by a backup, as a hard link; or in use, where there are no locks
-                path.unlink(missing_ok=True)
+                with _naming_owner(path), suppress(FileNotFoundError):
+                    shutil.rmtree(path) if is_directory else path.unlink()
         finally:
             os.close(descriptor)  # or another run has just finished, and renamed what was opened here
+    return None
 
 
 def forget(descriptor: int) -> None:
@@ -71,35 +78,76 @@ def is_at(path: Path, descriptor: int) -> bool:
         return False
 
 
-def _opened(path: Path, is_directory: bool) -> tuple[int, bool] | None:
-    """Open a file or directory. Return its descriptor, and whether this run may write to it, if it gets the lock.
+def _opened_directory(path: Path) -> tuple[int, bool]:
+    """Open a directory. Return its descriptor, and whether this run may write to it, if it gets the lock.
+
+    It may not to one that another user has made, who could read and change what is in it.
+    """
+    try:
+        path.mkdir()
+        is_ours = True  # even on mounts that show another owner
+    except FileExistsError:
+        is_ours = False
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | PLAINLY)
+    return descriptor, is_ours or os.fstat(descriptor).st_uid == os.geteuid()
+
+
+def _opened_file(path: Path, mode: int) -> tuple[int, bool] | None:
+    """Open a file. Return its descriptor, and whether it is new, so that this run may write to it if it gets the lock.
 
     Return None if it can be neither created nor opened, like a removed file on SMB that another run still has open.
     """
-    if is_directory:
-        path.mkdir(exist_ok=True)
-        return os.open(path, os.O_RDONLY | os.O_DIRECTORY | PLAINLY), True
     for _ in range(_MOST_TRIES):
         with suppress(FileExistsError):
-            return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | PLAINLY, 0o666), True
+            return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | PLAINLY, mode), True
         with suppress(FileNotFoundError):  # another run has just finished
             # with the same flags, SMB would share the handle of the run that writes it, and drop its lock on closing
-            return os.open(path, os.O_RDWR | os.O_NONBLOCK | PLAINLY), False
+            try:
+                return os.open(path, os.O_RDWR | os.O_NONBLOCK | PLAINLY), False
+            except PermissionError:
+                if not _is_of_another(path):
+                    raise
+            return os.open(path, os.O_RDONLY | os.O_NONBLOCK | PLAINLY), False
     return None
 
 
-def _lock(descriptor: int) -> None:
-    """Lock a file, or raise a `BlockingIOError` if it is locked already."""
-    try:
-        from fcntl import LOCK_EX, LOCK_NB, flock
+def _is_of_another(path: Path) -> bool:
+    return os.lstat(path).st_uid != os.geteuid()
 
-        flock(descriptor, LOCK_EX | LOCK_NB)
+
+@contextmanager
+def _naming_owner(path: Path) -> Iterator[None]:
+    """Say so if access is denied to something that another user has left."""
+    try:
+        yield
+    except PermissionError as error:
+        with suppress(FileNotFoundError, PermissionError):
+            if _is_of_another(path):
+                error.strerror = f"{path.name} belongs to another user, and cannot be taken over"
+        raise
+
+
+def _lock(descriptor: int) -> None:
+    """Lock a file, or raise a `BlockingIOError` if it is locked already. Do nothing where there are no locks."""
+    try:
+        from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
     except ImportError:  # in JupyterLite, where `fcntl` is empty
-        pass
+        return
+    try:
+        try:
+            flock(descriptor, LOCK_EX | LOCK_NB)
+        except OSError as error:
+            if error.errno != errno.EBADF:
+                raise
+            flock(descriptor, LOCK_SH | LOCK_NB)  # all that NFS allows for a file that is only open for reading
     except OSError as error:
-        if error.errno == errno.EACCES:  # as SMB says it
-            raise BlockingIOError from None
-        if error.errno not in _NO_LOCKS:  # a file system without locks
+        if error.errno == errno.EACCES:
+            try:
+                flock(descriptor, LOCK_UN)
+            except PermissionError:  # a security policy forbids locks
+                return
+            raise BlockingIOError from None  # as SMB says it
+        if error.errno not in _NO_LOCKS:
             raise
 
 

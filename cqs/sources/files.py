@@ -180,14 +180,15 @@ def output_path(name: str, path: str | os.PathLike[str], suffixes: Sequence[str]
         got = f"{text}, a link to {target}" if os.path.islink(path) else text
         remedy = f"write {target if os.path.islink(path) else text}{suffixes[0]}, say"
         raise OptionError.of(name, f"end in {' or '.join(suffixes)}", got, remedy)
+    try:
+        is_there(Path(path))  # the system may refuse to follow a link that another user has put in a shared folder
+        exists = is_there(target)
+    except OSError as error:
+        raise OptionError.of(name, "be the name of a file", f"{text}: {error.strerror}", "choose another") from None
     if not target.parent.is_dir():
         raise OptionError.of(name, "be in a directory that exists", text, f"make {target.parent} first")
     if not os.access(target.parent, os.W_OK | os.X_OK):
         raise OptionError.of(name, "be in a directory that may be written to", text, "write elsewhere")
-    try:
-        exists = is_there(target)
-    except OSError as error:
-        raise OptionError.of(name, "be the name of a file", f"{text}: {error.strerror}", "choose another") from None
     if target.suffix != ".zarr" and exists and not target.is_file():
         kind = "a directory" if target.is_dir() else "neither a file nor a directory"
         raise OptionError.of(name, "be a regular file", f"{text}, which is {kind}", "write to another file")

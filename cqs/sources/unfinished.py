@@ -119,7 +119,7 @@ def hold(target: Path, is_directory: bool = False) -> Hold:
         If the output cannot be created, or another run is writing it.
     """
     try:
-        held = try_hold(target, is_directory)
+        held = try_hold(target, is_directory, is_private=os.path.exists(target))
     except OSError as error:
         raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
     if held is None:
@@ -132,13 +132,16 @@ def hold(target: Path, is_directory: bool = False) -> Hold:
     return held
 
 
-def try_hold(target: Path, is_directory: bool = False) -> Hold | None:
-    """Do the same as `hold`, but return None if another run holds the lock, and raise plain OSErrors."""
+def try_hold(target: Path, is_directory: bool = False, is_private: bool = False) -> Hold | None:
+    """Do the same as `hold`, but return None if another run holds the lock, and raise plain OSErrors.
+
+    Only its owner may open a file that `is_private`. Others could go on reading it after its permissions were changed.
+    """
     if _IS_WINDOWS:
         return _try_hold_on_windows(target, is_directory)
     if is_directory:
         return _try_hold_directory(target)
-    descriptor = try_lock(unfinished_of(target))
+    descriptor = try_lock(unfinished_of(target), mode=0o600 if is_private else 0o666)
     return None if descriptor is None else Hold(target, descriptor)
 
 

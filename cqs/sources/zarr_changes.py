@@ -2,13 +2,15 @@
 
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from cqs.errors import SourceError
 from cqs.sources.files import Stamp
 
-__all__ = ["Before", "mtime_of", "stamp_of_folder"]
+__all__ = ["Before", "mtime_of", "stamp_of_folder", "walk_array"]
 
 _CHUNK_NAME = re.compile(r"(c\.)?[0-9][0-9.]*")
 
@@ -25,7 +27,7 @@ class Before(NamedTuple):
     def of(cls, directory: Path) -> Self:
         """Look at all files of an array. O(number of files)."""
         newest = n_chunks = 0
-        for folder, _, names in os.walk(directory, followlinks=True):
+        for folder, _, names in walk_array(directory):
             of_files = max((mtime_of(os.path.join(folder, name)) for name in names), default=0)
             newest = max(newest, mtime_of(folder), of_files)
             n_chunks += sum(1 for name in names if _CHUNK_NAME.fullmatch(name))
@@ -42,6 +44,20 @@ class Before(NamedTuple):
         if now.inode != then.inode and now.mtime_ns != then.mtime_ns:
             return True
         return self.metadata != _times_of_metadata(directory)
+
+
+def walk_array(directory: Path) -> Iterator[tuple[str, list[str], list[str]]]:
+    """Walk through the folders of an array, like `os.walk`.
+
+    Raise a `SourceError` at one whose files can be read but not listed, since their changes would go unnoticed.
+    """
+
+    def refuse(error: OSError) -> None:
+        if isinstance(error, PermissionError) and os.access(error.filename, os.X_OK):
+            remedy = "changes of its chunks could not be noticed; ask its owner for the permission to read it"
+            raise SourceError(f"{error.filename} cannot be listed, so {remedy}") from None
+
+    return os.walk(directory, onerror=refuse, followlinks=True)
 
 
 def stamp_of_folder(directory: Path) -> Stamp | None:

@@ -1,6 +1,7 @@
 """Zarr arrays as outputs, written chunk by chunk and marked as complete at the end."""
 
 import json
+import logging
 import os
 import shutil
 import uuid
@@ -22,6 +23,7 @@ from cqs.sources.files import files_in, reason_of, refuse_full, sync
 from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
+from cqs.sources.permissions import copy_permissions, copy_permissions_inside
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
 from cqs.sources.unfinished import Hold, hold, rename, replaced_error, unfinished_of
@@ -305,6 +307,7 @@ class ZarrFileOutput(ZarrOutput):
             self._refuse_foreign()
             is_marked = True
             self._mark({}, is_complete=True)
+            copy_permissions_inside(self.path, unfinished)
             sync([unfinished / "zarr.json"])
         except OSError as error:
             self._remove(is_marked)
@@ -374,3 +377,6 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         old.rmdir()
         raise
     shutil.rmtree(old, ignore_errors=True)
+    if old.exists():  # as if its folders belong to another user, who has to reach them
+        copy_permissions(old.parent, old)
+        logging.getLogger("cqs").warning("The array that %s has replaced cannot be removed: it is in %s", target, old)

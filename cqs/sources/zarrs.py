@@ -22,7 +22,7 @@ from cqs.errors import SourceError
 from cqs.sources.files import changed_error, reading, refresh
 from cqs.sources.on_disk import OnDisk, absolute, native
 from cqs.sources.pieces import bounds_of, pieces, shape_read
-from cqs.sources.zarr_changes import Before, mtime_of, stamp_of_folder
+from cqs.sources.zarr_changes import Before, mtime_of, stamp_of_folder, walk_array
 from cqs.sources.zarr_stores import (
     directory_of,
     import_zarr,
@@ -201,7 +201,9 @@ class ZarrInput(OnDisk):
         zarr = import_zarr()
         try:
             node = zarr.open(Path(absolute(text)), mode="r")  # may be sent to another process
-        except Exception as error:  # damaged JSON, unknown codecs, denied access
+        except PermissionError as error:
+            raise SourceError(f"{error.filename or text} cannot be read: {error.strerror}; ask its owner") from None
+        except Exception as error:  # damaged JSON, unknown codecs
             raise SourceError(f"{text} is not a complete Zarr array ({reason_in(error)}); write it again") from None
         if not isinstance(node, zarr.Array):
             members = ", ".join(sorted(node.array_keys())) or "none"
@@ -265,7 +267,7 @@ class ZarrInput(OnDisk):
             return None
         self._since()  # a job may not read for a long time, if the fingerprint is the one that it knows
         hasher = hashlib.sha256()
-        for folder, inner, names in os.walk(directory, followlinks=True):
+        for folder, inner, names in walk_array(directory):
             inner.sort()  # the order in which they are walked
             for name in sorted(names):
                 path = Path(folder, name)
