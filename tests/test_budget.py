@@ -306,7 +306,7 @@ def test_a_call_without_a_budget_that_needs_more_than_the_machine_has_is_refused
         r"`memory` must be given, since this call needs up to .*, got None; .* has 3.0 GiB: write `memory='1.5 GiB'`"
     )
     with pytest.raises(BudgetError, match=message):
-        cqs.attention(x, x, x, strategy="cqs", out=tmp_path / "out.npy")
+        cqs.attention(x, x, x, strategy="cqs", out=tmp_path / "out.npy", engine=LocalEngine(2))
     assert not any(tmp_path.iterdir())
 
 

@@ -177,7 +177,7 @@ def test_a_thread_does_not_run_far_ahead_of_the_others(n_threads: int) -> None:
                 ahead.append(max(started))
             return TaskResult(task, ())
 
-    plan, _ = planned()
+    plan = cqs.plan(*arrays("many small tasks"), workers=31, engine=LocalEngine(2))
     LocalEngine(n_threads).run(plan, SlowAtFirst(), lambda result: accepted.append(result.task.index))
     assert accepted == list(range(len(plan)))
     assert ahead[0] < 2 * n_threads

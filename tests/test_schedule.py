@@ -228,7 +228,7 @@ def test_default_workers_count_the_cpus_when_not_told(monkeypatch: pytest.Monkey
         (10**6, {"kernel": "numba", "threads": 14}, 31),  # a run of a minute or more
         (10**6, {"kernel": "numba", "threads": 1, "in_flight": 1}, 1),
         (10**6, {"kernel": "blockwise", "threads": 14}, 21),  # a task for each CPU
-        (10**6, {"kernel": "numba", "threads": 14, "is_staged": True}, 21),
+        (10**6, {"kernel": "numba", "threads": 14, "in_flight": 14, "is_staged": True}, 21),
         (10**5, {"kernel": "numba", "threads": 14, "keeps_results": True}, 31),
         (10**3, {"kernel": "numba", "threads": 14, "keeps_results": True}, 3),
     ],
