@@ -20,7 +20,10 @@ def available_cpus(wanted: int | None = None) -> int:
     Besides the CPUs that it may run on, `OMP_NUM_THREADS` limits it, as it limits NumPy and PyTorch, and so does the
     CPU quota of a container or a service. Both are read once. `wanted` takes the place of `OMP_NUM_THREADS`.
     """
-    n_cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    try:
+        n_cpus = len(os.sched_getaffinity(0))
+    except (AttributeError, PermissionError):  # not Linux, or a sandbox
+        n_cpus = os.cpu_count() or 1
     return min([n_cpus, *_quotas(), *(_wanted() if wanted is None else [wanted])])
 
 
@@ -56,7 +59,7 @@ def total_memory() -> int | None:
     limits = [n for name in ("memory.max", "memory.limit_in_bytes") for [n] in _limits(name)]
     with suppress(OSError, ValueError, AttributeError):  # Windows has no `sysconf`
         limits.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-    return min(limits, default=None)
+    return min((n for n in limits if n > 0), default=None)  # in a sandbox, the C library may return any number
 
 
 def has_threads() -> bool:

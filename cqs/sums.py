@@ -175,7 +175,11 @@ class FileSums:
         import tempfile  # slow to import
 
         self._merge, self._shape, self._dtype = merge, shape, dtype
-        self._directory = directory or tempfile.gettempdir()
+        try:
+            self._directory = directory or tempfile.gettempdir()
+        except FileNotFoundError:
+            remedy = "set TMPDIR to one, or give a path as `out`"
+            raise OutputError(f"sums need a scratch file, and no temporary directory is writable; {remedy}") from None
         try:
             self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
         except OSError as error:

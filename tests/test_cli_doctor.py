@@ -4,6 +4,7 @@ import json
 import sys
 from dataclasses import replace
 from importlib.util import find_spec
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -98,6 +99,14 @@ def test_it_notices_that_numba_can_store_nothing(monkeypatch: pytest.MonkeyPatch
     assert any(remedy in line for line in advice(replace(facts(), numba_remedy=remedy)))
 
 
+def test_it_tries_the_folder_in_which_the_compiled_code_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another user may have made it, in a cache that all may write to."""
+    numba, folders = pytest.importorskip("numba"), []
+    monkeypatch.setattr(numba, "njit", lambda *_, **__: lambda f: folders.append(Path(f.__code__.co_filename).parent))
+    numba_remedy()
+    assert folders[0] == Path(modules.__file__).parent.parent / "compiled"
+
+
 def test_it_reports_a_numba_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("numba")
     monkeypatch.delattr("numba.njit")
@@ -120,7 +129,6 @@ def test_it_reports_a_numba_that_is_imported_but_cannot_compile(monkeypatch: pyt
 def test_it_knows_that_no_folder_helps_in_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("numba")
     monkeypatch.setattr(modules, "__file__", "app.pyz/cqs/kernels/numba/modules.py")
-    monkeypatch.setattr(modules.missing, "__code__", modules.missing.__code__.replace(co_filename=modules.__file__))
     assert "unpack" in str(numba_remedy())
 
 

@@ -286,8 +286,10 @@ def test_what_the_loops_cannot_do_numpy_does() -> None:
 
 def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(name: str) -> None:
+        tries.append(name)
         raise ImportError("Numba needs NumPy 1.0 or less")
 
+    tries: list[str] = []
     x = np.random.default_rng(4).standard_normal((2, 40, 8), dtype=np.float32)
     monkeypatch.setattr(numba_modules, "import_module", fail)
     numba_modules.compiled.cache_clear()
@@ -295,6 +297,8 @@ def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.Mo
         with pytest.warns(RuntimeWarning, match=r"cannot be used \(Numba needs NumPy 1.0 or less\).*pip install"):
             found = cqs.attention(x, x, x)
         assert np.array_equal(found, cqs.attention(x, x, x, kernel="numpy"))
+        assert numba_modules.unusable()
+        assert len(tries) == 1
     finally:
         numba_modules.compiled.cache_clear()
 
@@ -356,6 +360,7 @@ atexit.register(lambda: print(cqs.attention(x, x, x, kernel="numba", workers=1).
             "cannot cache function: no locator available for file",
             "set NUMBA_CACHE_DIR to a folder that may be written to",
         ),
+        ("cannot allocate executable memory", "allow executable memory"),
         ("Numba needs NumPy 2.3 or less", 'pip install "cqs-attention[numba]" -U'),
     ],
 )

@@ -17,10 +17,13 @@ from job_cases import kept
 from systems import failing, needs_unix
 
 import cqs
+from cqs import machine
 from cqs.cli import main
 from cqs.errors import OptionError, OutputError, SourceError
+from cqs.partial import merge_into
 from cqs.sources import file_locks
 from cqs.sources.unfinished import hold, try_hold
+from cqs.sums import FileSums
 
 pytestmark = needs_unix
 
@@ -218,3 +221,16 @@ def test_results_are_saved_where_a_security_policy_forbids_locks(job: Path, code
     monkeypatch.setattr("fcntl.flock", failing(code))
     cqs.attention(X, X, X, workers=3, job=job, out=job.with_name("out.npy"))
     assert kept(job) == [0, 1, 2]
+
+
+def test_a_sandbox_need_not_tell_its_cpus_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", failing(errno.EPERM), raising=False)
+    monkeypatch.setattr(os, "sysconf", lambda name: -12345 if name == "SC_PHYS_PAGES" else 4096)
+    assert machine.available_cpus() >= 1
+    assert (machine.total_memory.__wrapped__() or 1) > 0
+
+
+def test_scratch_without_a_temporary_directory_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.gettempdir", failing(errno.ENOENT))
+    with pytest.raises(OutputError, match="set TMPDIR"):
+        FileSums(merge_into, X.shape, X.dtype)

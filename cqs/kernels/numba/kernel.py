@@ -145,7 +145,7 @@ def uses_amx(dtype: str) -> bool:
 @cache
 def _pieces(dtype: str) -> int:
     """Return how many 16-bit pieces AMX needs for a number of this dtype; 0 without AMX, and for float64."""
-    loops = compiled("loops") if dtype in _PIECES else None
+    loops = compiled("loops", "float32") if dtype in _PIECES else None
     return _PIECES[dtype] if loops is not None and loops.has_amx() else 0
 
 

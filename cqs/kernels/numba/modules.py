@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TypeVar
 
 __all__ = ["compiled", "missing", "numba_remedy", "unusable"]
 
 _INSTALL = 'pip install "cqs-attention[numba]"'
-_WRITABLE = "set NUMBA_CACHE_DIR to a folder that may be written to"
+_WRITABLE = "set NUMBA_CACHE_DIR to a folder that may be written to, like all folders in it"
 _log = logging.getLogger("cqs")
 
 _PACKAGES = {"float32": "cqs.kernels.compiled", "float64": "cqs.kernels.compiled_float64"}  # by the type of all sums
@@ -43,15 +43,23 @@ def numba_remedy() -> str | None:
     try:
         from numba import njit
 
-        njit(cache=True)(missing)
+        njit(cache=True)(_as_if_compiled(missing))
         njit("int64()")(lambda: 0)  # beside a NumPy that is too new, Numba may fail only when it compiles
     except Exception as error:
         return _remedy(str(error))
     return None
 
 
+def _as_if_compiled(function: Callable[[], object]) -> Callable[[], object]:
+    """Return a function that seems to be in the folder of the compiled code, which has its own folder in the cache."""
+    path = os.path.join(os.path.dirname(os.path.dirname(__file__)), "compiled", "__init__.py")
+    return FunctionType(function.__code__.replace(co_filename=path), globals())
+
+
 def _remedy(error: str) -> str:
     """Return what to do about an error of Numba."""
+    if "executable memory" in error:
+        return "allow executable memory, which SELinux or systemd's MemoryDenyWriteExecute may forbid"
     if "no locator available" not in error:  # Numba's words for a cache that it cannot write to
         return f"{_INSTALL} -U"
     return _WRITABLE if os.path.isfile(__file__) else "unpack or install cqs, so that its sources are files"
@@ -60,7 +68,8 @@ def _remedy(error: str) -> str:
 def unusable() -> str | None:
     """Return why the compiled loops cannot run, after trying to load them; None if they can."""
     lacking = missing()
-    return "a Numba that does not work here" if lacking is None and compiled("loops") is None else lacking
+    is_broken = lacking is None and compiled("loops", "float32") is None  # as kernels ask, or it would be tried again
+    return "a Numba that does not work here" if is_broken else lacking
 
 
 @cache
