@@ -68,7 +68,9 @@ def _array(name: str, entry: dict[str, Any], data: npt.NDArray[Any]) -> npt.NDAr
     dtype, shape, (start, stop) = dtype_of(np, _DTYPES[entry["dtype"]]), entry["shape"], entry["data_offsets"]
     if min(start, *shape, 0) < 0 or stop > len(data):
         raise ValueError(f"the bytes of {name} are not all there")
-    return data[start:stop].view(dtype).reshape(shape)
+    word = f"u{np.dtype(dtype).itemsize}"  # the format is little-endian, so other machines need a copy
+    array: npt.NDArray[Any] = data[start:stop].view(f"<{word}").astype(word, copy=False).view(dtype)
+    return array.reshape(shape)
 
 
 def _damaged(path: str, reason: str) -> OptionError:
