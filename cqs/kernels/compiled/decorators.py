@@ -6,7 +6,7 @@ functions, which LLVM then inlines: they are `compiled`. Large ones are `linked`
 
 from functools import wraps
 
-from llvmlite.binding import add_symbol
+from llvmlite.binding import add_symbol, get_process_triple, set_option
 from numba import njit, types
 from numba.core import cgutils
 from numba.extending import lower_builtin, register_jitable, type_callable
@@ -15,6 +15,9 @@ from .loading import QuickCache
 from .vectors import HAS_AMX_TILES
 
 __all__ = ["compiled", "compiled_for_amx", "inlined", "linked", "of_vectors"]
+
+if get_process_triple().startswith("powerpc"):  # else LLVM 21 leaves an illegal instruction in some counted loops
+    set_option("cqs", "-disable-ppc-ctrloops")
 
 
 def compiled(signature, is_short=False):
