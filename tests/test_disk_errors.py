@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -296,3 +297,10 @@ def test_another_machine_may_have_a_copy_of_a_zarr_input(files: list[Path], tmp_
     (tmp_path / "warm.zarr").rename(tmp_path / "original.zarr")
     (tmp_path / "copy.zarr").rename(tmp_path / "warm.zarr")
     np.testing.assert_array_equal(pickle.loads(sent).read(None, 0, 400), X)
+
+
+@pytest.mark.parametrize("error", [OverflowError(), OSError(errno.ENOMEM, "")], ids=["32 bits", "ulimit"])
+def test_an_output_that_is_too_large_to_be_mapped_is_kept(error: Exception, tmp_path: Path) -> None:
+    with patch("mmap.mmap", side_effect=error), pytest.raises(OutputError, match=r"out\.npy is complete, but"):
+        cqs.attention(X, X, X, out=tmp_path / "out.npy")
+    assert np.allclose(np.load(tmp_path / "out.npy"), cqs.attention(X, X, X), atol=1e-5)

@@ -49,7 +49,7 @@ for name, answer in SOLUTIONS.items():
     assert checker(answer).is_right, name
 
 options = "--noconftest", "--config-file=/dev/null", "-p", "no:cacheprovider"
-int(pytest.main([*options, "/project/tests/test_in_browser.py"]))
+int(pytest.main([*options, "/project/tests/test_in_browser.py", "/project/tests/test_32_bits.py"]))
 """
 
 

@@ -68,6 +68,10 @@ class _Band(Aligned):
         diagonals = self.visible(np.array([rows.start]), np.arange(cols.start - n_rows + 1, cols.stop))
         return np.ndarray((n_rows, n_cols), bool, diagonals, offset=n_rows - 1, strides=(-1, 1)).copy()
 
+    def _positions(self, queries: Integers) -> Integers:
+        """Return the keys on the diagonal in 64 bits. NumPy's default integers may have 32, too few for `FARTHEST`."""
+        return queries + np.int64(self.single_offset)
+
 
 @dataclass(frozen=True, slots=True)
 class Causal(_Band):
@@ -94,15 +98,15 @@ class Causal(_Band):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return k <= q + offset."""
-        return k_idx <= q_idx + self.single_offset
+        return k_idx <= self._positions(q_idx)
 
     def edges(self, queries: Integers) -> Integers:
         """Return the first key after the diagonal."""
-        return queries[:, None] + (self.single_offset + 1)
+        return self._positions(queries)[:, None] + 1
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the keys from the start of `cols` to the diagonal."""
-        return clipped(cols.start, queries + (self.single_offset + 1), cols)
+        return clipped(cols.start, self._positions(queries) + 1, cols)
 
     def classify(self, rows: range, cols: range) -> Coverage:
         """Compare the corners of the rectangle with the diagonal."""
@@ -162,17 +166,17 @@ class SlidingWindow(_Band):
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return whether k lies in the window of q."""
-        positions = q_idx + self.single_offset
+        positions = self._positions(q_idx)
         return (k_idx >= positions - self.left) & (k_idx <= positions + self.right)
 
     def edges(self, queries: Integers) -> Integers:
         """Return the first key of the window, and the first key after it."""
-        positions: Integers = queries[:, None] + self.single_offset
+        positions: Integers = self._positions(queries)[:, None]
         return np.concatenate([positions - self.left, positions + self.right + 1], axis=1)
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the part of the window that is in `cols`."""
-        positions = queries + self.single_offset
+        positions = self._positions(queries)
         return clipped(positions - self.left, positions + self.right + 1, cols)
 
     def classify(self, rows: range, cols: range) -> Coverage:
@@ -287,7 +291,8 @@ class PrefixLM(Deferrable):
 
     def edges(self, queries: Integers) -> Integers:
         """Return the end of the prefix or of the causal part, whichever is later."""
-        return np.maximum(queries + 1, self.n)[:, None]
+        ends: Integers = np.maximum(queries + 1, np.int64(self.n))
+        return ends[:, None]
 
     def spans(self, queries: Integers, cols: range) -> Integers:
         """Return the keys from the start of `cols` to the edge."""

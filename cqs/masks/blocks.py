@@ -26,7 +26,7 @@ from cqs.types import Array, Booleans, Integers
 
 __all__ = ["Blocks", "blocks_of_keys"]
 
-_LARGEST = 2**40  # tokens of a block; larger sizes are clipped, so that products fit in 64 bits
+_LARGEST = min(2**40, np.iinfo(np.intp).max)  # tokens of a block; larger sizes are clipped, so that products fit
 _KEYS_PER_TURN = 40  # a single query computes as many keys in the time that an edge takes; fitted on Zen 4
 _MOST_PADDING = 8  # rows are padded to the most edges; 4 to 12 unused ones take the time of one (Zen 3)
 _AT_ONCE = 1 << 18  # entries of a layout in which edges are looked for

@@ -107,9 +107,9 @@ def _count_inside(blocks: Mask, inside: Mask, queries: Integers, cols: range) ->
     The rows of blocks are laid end to end. A run of keys under `inside` then holds as many visible ones as there are
     before its stop, less those before its start.
     """
-    steps = queries // blocks.query_step
+    steps = queries // np.int64(blocks.query_step)
     starts, stops, is_seen = blocks.segments_of(np.arange(steps[0], steps[-1] + 1) * blocks.query_step, cols)
-    places = (starts + len(cols) * np.arange(len(starts))[:, None]).ravel()
+    places = (starts + len(cols) * np.arange(len(starts), dtype=np.int64)[:, None]).ravel()
     n_seen = ((stops - starts) * is_seen).ravel()
     *ends, is_run = inside.segments_of(queries, cols)
     shift = len(cols) * (steps - steps[0])[:, None]

@@ -70,4 +70,4 @@ def pairs_of(spans: Integers, cols: range) -> Booleans:
     lengths = cuts[:, 1:] - cuts[:, :-1]
     is_span = np.zeros(lengths.shape, bool)
     is_span[:, 1::2] = True
-    return is_span.repeat(lengths.ravel()).reshape(len(cuts), cols.stop - cols.start)
+    return is_span.repeat(lengths.ravel().astype(np.intp, copy=False)).reshape(len(cuts), cols.stop - cols.start)

@@ -60,7 +60,8 @@ class ScoreFormula:
         if self.softcap is not None:
             scores = self.softcap * np.tanh(scores / self.softcap)
         if isinstance(self.bias, ALiBi):
-            offsets, slopes = np.broadcast_to(self.bias.offset, p.batch), cast_like(self.bias.slopes, scores)
+            offsets = np.broadcast_to(np.asarray(self.bias.offset, np.int64), p.batch)
+            slopes = cast_like(self.bias.slopes, scores)
             scores = scores - slopes[head[-1]] * abs(q_idx + offsets[head[:-1]] - keys)
         elif isinstance(self.bias, Relative):
             table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_queries + p.n_keys - 1))

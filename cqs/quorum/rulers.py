@@ -72,7 +72,7 @@ def _chances(kinds: npt.NDArray[np.int64], x: npt.NDArray[np.float64]) -> npt.ND
     cells = x.astype(np.int64)
     part = x - cells
     none = np.ones_like(part)
-    chances: npt.NDArray[np.float64] = np.choose(kinds[cells], [none, part, 1 - part, 0 * none])
+    chances: npt.NDArray[np.float64] = np.choose(kinds[cells].astype(np.intp), [none, part, 1 - part, 0 * none])
     return chances
 
 

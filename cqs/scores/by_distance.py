@@ -43,7 +43,7 @@ def add_alibi(xp: Namespace, scores: Array, bias: ALiBi, queries: range, keys: r
 
 def add_alibi_of_tokens(scores: Floats, bias: ALiBi, queries: Integers, keys: Integers) -> None:
     """Do what `add_alibi` does, for NumPy and any tokens `(t, 1)` and `(s,)`. It makes the matrix of distances."""
-    distances = queries + bias.single_offset - keys
+    distances = queries + np.int64(bias.single_offset) - keys
     most = int(np.abs(distances, out=distances).max())
     distances = distances.astype(scores.dtype)  # frees the integers
     _add_distances(np, scores, bias.slopes, distances, most)

@@ -1,5 +1,6 @@
 """A `.npy` file as output, which gets its final name when it is complete."""
 
+import errno
 import io
 import os
 from dataclasses import dataclass
@@ -122,6 +123,11 @@ class NpyOutput:
             finished: npt.NDArray[Any] = np.load(self.path, mmap_mode="r")
         except (ValueError, EOFError):  # another run began between the last check and the renaming
             raise replaced_error(self.path) from None
+        except (OverflowError, OSError) as error:
+            if isinstance(error, OSError) and error.errno != errno.ENOMEM:
+                raise
+            reason = "it does not fit in the address space, as with 32 bits or `ulimit -v`"
+            raise OutputError(f"{self.path} is complete, but cannot be returned as a memory map: {reason}") from None
         return finished
 
     def abandon(self) -> None:
