@@ -4,6 +4,7 @@ import numbers
 import operator
 import os
 import re
+from typing import Any
 
 import numpy as np
 
@@ -20,10 +21,10 @@ __all__ = [
     "has_own_mask",
     "is_distributed",
     "refuse_distributed",
-    "refuse_masked_answer",
     "refuse_ref",
     "refuse_units",
     "true_or_false",
+    "unmasked_answer",
     "whole_number",
 ]
 
@@ -117,11 +118,14 @@ def has_own_mask(x: object) -> bool:
     return isinstance(x, np.ndarray) and hasattr(type(x), "mask") and hasattr(type(x), "filled")
 
 
-def refuse_masked_answer(name: str, answer: object, hiding: str) -> None:
-    """Refuse a masked array that a caller's function has returned. `hiding` is the answer that hides a pair."""
-    if has_own_mask(answer):
+def unmasked_answer(name: str, answer: Any, hiding: str) -> Any:
+    """Return the answer of a caller's function, but refuse masked numbers. `hiding` is the answer that hides a pair."""
+    if not has_own_mask(answer):
+        return answer
+    if np.any(answer.mask):  # netCDF gives masked arrays even if nothing is missing
         remedy = f"fill it, as in `x.filled({hiding})`, which hides the masked pairs"
         raise BackendError.of(name, "return an array without a mask of its own", type(answer).__name__, remedy)
+    return np.asarray(answer)
 
 
 def refuse_units(name: str, x: object) -> None:

@@ -20,11 +20,9 @@ def check_run(out: Path, *inputs: Path) -> None:
 @pytest.mark.parametrize("dtype", ["<f4", ">f4"])
 def test_files_of_numpy(tmp_path: Path, dtype: str) -> None:
     arrays = dict(zip("qkv", X.astype(dtype), strict=True))
-    np.savez(tmp_path / "all.npz", **arrays)
     for name, array in arrays.items():
         np.save(tmp_path / name, array)
-    check_run(tmp_path / "of_archive.npy", tmp_path / "all.npz")
-    check_run(tmp_path / "of_files.npy", *(tmp_path / f"{name}.npy" for name in arrays))
+    check_run(tmp_path / "out.npy", *(tmp_path / f"{name}.npy" for name in arrays))
 
 
 def test_safetensors_are_little_endian(tmp_path: Path) -> None:

@@ -275,6 +275,8 @@ def test_answers_with_a_mask_of_their_own_are_refused_before_the_run() -> None:
         cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: s + table[i, j], on_event=pytest.fail)
     with pytest.raises(BackendError, match=r"`mask` must return an array without a mask .*filled\(False\)"):
         cqs.plan(X, X, X, mask=Predicate(lambda b, h, i, j: table[i, j] > 0))
+    out = cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: s + np.ma.array(TABLE[i, j]))  # nothing is masked
+    cqs.testing.assert_exact(out, X, X, X, bias=TABLE)
     out = cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: (s + table[i, j]).filled(-np.inf))
     cqs.testing.assert_exact(out, X, X, X, mask=TABLE <= 1, bias=TABLE)
 
@@ -285,6 +287,12 @@ def test_scores_may_come_back_with_labels(library: str, kind: str, kernel: str) 
     labelled = getattr(pytest.importorskip(library), kind)
     out = cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: s + labelled(TABLE[i, j]), kernel=kernel)
     cqs.testing.assert_exact(out, X, X, X, bias=TABLE)
+
+
+def test_booleans_of_numpy_for_tensors_are_not_taken_for_scores() -> None:
+    pytest.importorskip("torch")
+    with pytest.raises(OptionError, match="must return scores, got booleans"):
+        cqs.attention(X, X, X, score_mod=lambda s, b, h, i, j: TABLE[i.numpy(), j.numpy()] > 0)
 
 
 def test_scores_that_come_back_as_python_objects_are_refused() -> None:

@@ -122,6 +122,9 @@ def test_chunks_that_can_be_read_but_not_listed_are_refused(shared: Path) -> Non
     with umask(0o022):
         v = zarr.create_array(shared / "v.zarr", data=X)
     cqs.attention(X, X, v)
+    (shared / "v.zarr/.snapshot").mkdir(0o711)
+    with acting_as(BOB):
+        cqs.attention(X, X, v)
     (shared / "v.zarr/c").chmod(0o711)
     with acting_as(BOB), pytest.raises(SourceError, match=r"v\.zarr/c cannot be listed"):
         cqs.attention(X, X, v)

@@ -48,9 +48,12 @@ def test_so_is_a_method_of_a_mask(name: str) -> None:
     cell = """
 from cqs.masks import Causal
 from cqs.masks.evaluated import EvaluatedMask
-WIDTH = 5
+WIDTH, STARTED = 5, 17
 class Band(EvaluatedMask):
-    def visible(self, i, j): return abs(i - j) < WIDTH
+    def visible(self, i, j): return self.is_near(i - j)
+    def is_near(self, distance): return abs(distance) < WIDTH
+    def bind(self, *_): return STARTED
+    def report(self): return STARTED
 class Inherited(Band): pass
 band, inherited, joined = Band(), Inherited(), Causal() & ~Band()
 """
@@ -59,8 +62,9 @@ band, inherited, joined = Band(), Inherited(), Causal() & ~Band()
         return code_of_caller(*defined(name, cell))
 
     samples = samples_of(code(cell))
-    assert difference_in_globals(samples, code(cell)) is None
-    assert "another definition of `Band.visible`" in difference_in_globals(samples, code(cell.replace("<", "<=")))
+    assert difference_in_globals(samples, code(cell.replace("17", "18"))) is None  # which no worker reads
+    assert "another definition of `Band.visible`" in difference_in_globals(samples, code(cell.replace("-", "+")))
+    assert "another definition of `Band.is_near`" in difference_in_globals(samples, code(cell.replace("<", "<=")))
     assert "global `WIDTH`" in difference_in_globals(samples, code(cell.replace("5", "6")))
 
 

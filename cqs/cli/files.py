@@ -23,7 +23,6 @@ from cqs.errors import OptionError
 from cqs.sources.damage import remedy_for_damage
 from cqs.sources.files import Stamp, changed_error, output_path, refuse_pipe, refuse_url, settle
 from cqs.sources.npy import read_header
-from cqs.sources.on_disk import native
 from cqs.sources.overlap import is_in
 from cqs.sources.unfinished import unfinished_of
 from cqs.units import format_bytes, shortened
@@ -97,7 +96,7 @@ def _read_npz(path: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, np
         if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
             raise  # of the disk; the others come from damaged bzip2, and from a wrong offset
         raise _unreadable(path, "a complete .npz archive of numbers", error) from None
-    return names, {name: _as_saved(x.astype(native(x.dtype), copy=False)) for name, x in arrays.items()}
+    return names, {name: _as_saved(x) for name, x in arrays.items()}
 
 
 def _as_saved(array: npt.NDArray[Any]) -> npt.NDArray[Any]:

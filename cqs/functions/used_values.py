@@ -2,11 +2,11 @@
 
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from types import FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -62,10 +62,17 @@ def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tupl
     if not isinstance(function, FunctionType) or depth == 0 or vars(function) or (used := _used_by(function)) is None:
         return ()
     parts = [_part_of_identity(x, depth - 1) for x in used if not isinstance(x, ModuleType)]
-    names, modules = function.__code__.co_names, [vars(x) for x in used if isinstance(x, ModuleType)]
-    helpers = [x for of_module in modules for name in names if isinstance(x := of_module.get(name), FunctionType)]
-    parts += [identity_of(x, depth - 1) or (x.__code__,) for x in helpers]  # their module may be edited and reloaded
-    return (function.__code__, *parts) if all(parts) else ()
+    modules = (vars(x) for x in used if isinstance(x, ModuleType))  # which may be edited and reloaded
+    helpers = (code for module in modules for code in _codes_named(function, module, depth - 1))
+    return (function.__code__, *parts, *helpers) if all(parts) else ()
+
+
+def _codes_named(function: FunctionType, variables: dict[str, Any], depth: int) -> Iterator[CodeType]:
+    """Yield the code of the functions among some variables that a function names, and of those that these name."""
+    for name in function.__code__.co_names if depth else ():
+        if isinstance(helper := variables.get(name), FunctionType):
+            yield helper.__code__
+            yield from _codes_named(helper, helper.__globals__, depth - 1)
 
 
 def _used_by(function: FunctionType) -> list[Any] | None:

@@ -10,7 +10,7 @@ import numpy as np
 from array_api_compat import is_torch_array
 
 from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, unexpanded
-from cqs.checks import refuse_masked_answer
+from cqs.checks import unmasked_answer
 from cqs.errors import OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded
@@ -285,8 +285,7 @@ class _Rule(EvaluatedMask):
         """Call the function, and check the dtype and shape of its result."""
         with of_arrays("mask", "be a function of (b, h, q_idx, k_idx)"):
             arguments = self.b, self.h, *_copies((q_idx, k_idx), self.device)  # which the function may change
-            seen = self.calling.answer(self.function, arguments)
-            refuse_masked_answer("mask", seen, "False")
+            seen = unmasked_answer("mask", self.calling.answer(self.function, arguments), "False")
             seen = np.asarray(seen.cpu() if getattr(seen, "is_cuda", False) else seen)
         shape = np.broadcast_shapes(q_idx.shape, k_idx.shape)
         if seen.dtype != bool:

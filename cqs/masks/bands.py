@@ -70,7 +70,8 @@ class _Band(Aligned):
 
     def _positions(self, queries: Integers) -> Integers:
         """Return the keys on the diagonal in 64 bits. NumPy's default integers may have 32, too few for `FARTHEST`."""
-        return queries + np.int64(self.single_offset)
+        is_narrow = isinstance(queries, np.ndarray) and queries.itemsize < 8
+        return (queries.astype(np.int64) if is_narrow else queries) + self.single_offset
 
 
 @dataclass(frozen=True, slots=True)

@@ -350,7 +350,7 @@ def _blocks(rows: range, cols: range) -> Iterator[tuple[range, range]]:
 
 def summed_up_to(numbers: Integers, limits: Integers) -> Integers:
     """Return, for each limit, the sum of `min(number, limit)` over all numbers."""
-    numbers, limits = np.sort(numbers), limits.astype(np.int64, copy=False)  # NumPy's default may have 32 bits
+    numbers, limits = np.sort(numbers), np.asarray(limits, np.int64)  # NumPy's default may have 32 bits
     n_smaller, sums = np.searchsorted(numbers, limits), np.concatenate([[0], np.cumsum(numbers, dtype=np.int64)])
     total: Integers = sums[n_smaller] + limits * (len(numbers) - n_smaller)
     return total

@@ -45,11 +45,16 @@ def parts_of_caller(mask: object) -> list[Mask]:
 
 
 def code_of_caller(mask: object) -> list[object]:
-    """Return the `parts_of_caller`, and the methods that the caller has written for them, except special ones."""
+    """Return the `parts_of_caller`, and the caller's methods that a worker may run, also by other methods."""
     parts = parts_of_caller(mask)
-    kinds = dict.fromkeys(kind for part in parts for kind in type(part).__mro__ if _is_of_caller(kind))
-    named = (item for kind in kinds for item in vars(kind).items())
-    return [*parts, *(x for name, x in named if isinstance(x, FunctionType) and not name.startswith("__"))]
+    methods = []
+    for kind in dict.fromkeys(map(type, parts)):
+        names = [name for name in dir(Mask) if not name.startswith("_") and name != "bind"]
+        for name in names:  # which grows
+            if isinstance(method := getattr(kind, name, None), FunctionType) and _is_of_caller(method):
+                methods.append(method)
+                names += [other for other in method.__code__.co_names if other not in names]
+    return [*parts, *methods]
 
 
 def _is_of_caller(code: object) -> bool:

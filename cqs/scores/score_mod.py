@@ -12,7 +12,7 @@ import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
 from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_host
-from cqs.checks import refuse_masked_answer
+from cqs.checks import unmasked_answer
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
@@ -104,7 +104,7 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     except Exception as error:  # raised again when it is used, unless it is written for another device
         pass_on_quit(error)
         return called(calling)
-    _check_answer(score_mod, new if is_tensor(new) else converted)
+    _check_answer(score_mod, new if hasattr(new, "dtype") else converted)
     returns_tensors = is_tensor(like if calling.gives_tensors else new)
     # as in FlexAttention; of arrays, `scores - scores.max()` is a mistake
     is_of_tensors = calling.gives_tensors or returns_tensors
@@ -270,7 +270,7 @@ def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_
         new = like_scores(new, scores)
     if isinstance(scores, np.ndarray) and hasattr(new, "to_numpy"):  # pandas, Polars, xarray
         new = new.to_numpy()
-    refuse_masked_answer("score_mod", new, "-np.inf")
+    new = unmasked_answer("score_mod", new, "-np.inf")
     shape = tuple(getattr(new, "shape", ()))
     if shape != tuple(scores.shape):
         rule, got = f"return scores of the shape it is given, {tuple(scores.shape)}", shape or type(new)

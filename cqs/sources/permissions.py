@@ -24,7 +24,8 @@ class _Permissions(NamedTuple):
     def of(cls, path: Path, is_for_directory: bool) -> Self:
         """Read those of a path, as a directory or a file would get them."""
         status = path.stat()
-        mode = status.st_mode & (0o777 | stat.S_ISGID) | 0o700 if is_for_directory else status.st_mode & 0o777 | 0o600
+        kept, of_owner = (0o777 | stat.S_ISGID, 0o700) if is_for_directory else (0o777, 0o600)
+        mode = status.st_mode & kept | of_owner
         return cls(status.st_gid, mode, tuple(_list_of(path, name) for name in _LISTS[: 1 + is_for_directory]))
 
     def give_to(self, path: Path) -> None:
@@ -34,8 +35,10 @@ class _Permissions(NamedTuple):
             if has.group != self.group:  # never on Windows
                 os.chown(path, -1, self.group)
             for name, due, found in zip(_LISTS, self.lists, has.lists, strict=False):
-                if due != found:
-                    os.removexattr(path, name) if due is None else os.setxattr(path, name, due)
+                if due is None and found is not None:
+                    os.removexattr(path, name)
+                elif due is not None and due != found:
+                    os.setxattr(path, name, due)
         except OSError:  # as for a user who is not in that group
             mode = mode & ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
         path.chmod(mode)

@@ -49,13 +49,15 @@ class Before(NamedTuple):
 def walk_array(directory: Path) -> Iterator[tuple[str, list[str], list[str]]]:
     """Walk through the folders of an array, like `os.walk`.
 
-    Raise a `SourceError` at one whose files can be read but not listed, since their changes would go unnoticed.
+    Raise a `SourceError` at one of chunks that cannot be listed. They might be read, with changes that go unnoticed.
     """
 
     def refuse(error: OSError) -> None:
-        if isinstance(error, PermissionError) and os.access(error.filename, os.X_OK):
+        folder = Path(error.filename)
+        may_have_chunks = folder == directory or folder.name == "c" or folder.name.isdecimal()
+        if isinstance(error, PermissionError) and may_have_chunks:
             remedy = "changes of its chunks could not be noticed; ask its owner for the permission to read it"
-            raise SourceError(f"{error.filename} cannot be listed, so {remedy}") from None
+            raise SourceError(f"{folder} cannot be listed, so {remedy}") from None
 
     return os.walk(directory, onerror=refuse, followlinks=True)
 

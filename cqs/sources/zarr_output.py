@@ -377,6 +377,6 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         old.rmdir()
         raise
     shutil.rmtree(old, ignore_errors=True)
-    if old.exists():  # as if its folders belong to another user, who has to reach them
+    if old.exists():  # as when its folders belong to another user, who has to reach them
         copy_permissions(old.parent, old)
         logging.getLogger("cqs").warning("The array that %s has replaced cannot be removed: it is in %s", target, old)
