@@ -21,7 +21,7 @@ from cqs import machine
 from cqs.cli import main
 from cqs.errors import OptionError, OutputError, SourceError
 from cqs.partial import merge_into
-from cqs.sources import file_locks
+from cqs.sources import ZarrFileOutput, file_locks
 from cqs.sources.unfinished import hold, try_hold
 from cqs.sums import FileSums
 
@@ -67,7 +67,7 @@ def shared() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.fixture(params=["local", "NFS"])
+@pytest.fixture(params=[None, errno.EBADF, errno.ENOLCK], ids=["local", "NFS 4", "NFS 3"])
 def locks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """NFS gives an exclusive lock only for a file that is open for writing."""
     import fcntl
@@ -75,9 +75,9 @@ def locks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     def flock(descriptor: int, how: int, real: Any = fcntl.flock) -> None:
         is_read_only = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
         is_denied = how & fcntl.LOCK_EX and is_read_only and not os.path.isdir(descriptor)
-        (failing(errno.EBADF) if is_denied else real)(descriptor, how)
+        (failing(request.param) if is_denied else real)(descriptor, how)
 
-    if request.param == "NFS":
+    if request.param is not None:
         monkeypatch.setattr(fcntl, "flock", flock)
 
 
@@ -114,7 +114,7 @@ def test_an_old_array_that_cannot_be_removed_is_named(shared: Path, caplog: pyte
         cqs.attention(X, X, X, out=shared / "out.zarr")
     (left,) = shared.glob("replaced-*")
     assert f"it is in {left}" in caplog.text
-    assert left.stat().st_mode & 0o777 == 0o777
+    assert left.stat().st_mode & 0o777 == 0o755  # so that its owner can empty it
 
 
 def test_chunks_that_can_be_read_but_not_listed_are_refused(shared: Path) -> None:
@@ -175,9 +175,10 @@ def test_what_replaces_a_private_file_is_never_open_to_others(tmp_path: Path, mo
     monkeypatch.setattr(file_locks, "_lock", lambda descriptor: modes.append(os.stat(descriptor).st_mode & 0o777))
     with umask(0o022):
         cqs.attention(X, X, X, out=tmp_path / "out.npy")
-        (tmp_path / "out.npy").chmod(0o600)
-        cqs.attention(X, X, X, out=tmp_path / "out.npy")
-    assert modes == [0o644, 0o600]
+        for mode in (0o640, 0o604, 0o664):
+            (tmp_path / "out.npy").chmod(mode)
+            cqs.attention(X, X, X, out=tmp_path / "out.npy")
+    assert modes == [0o644, 0o600, 0o600, 0o644]
 
 
 @pytest.mark.parametrize(("old", "new"), [(0o002, 0o077), (0o077, 0o002)])
@@ -190,9 +191,21 @@ def test_all_files_of_a_replaced_array_keep_their_permissions(tmp_path: Path, ol
     assert modes[0] == modes[1]
 
 
-def share_with_alice(path: Path, name: str = ACCESS) -> bytes:
+@pytest.mark.parametrize("link", [Path.symlink_to, Path.hardlink_to])
+def test_a_link_in_an_unfinished_array_does_not_open_a_private_file(tmp_path: Path, link: Any) -> None:
+    (private := tmp_path / "private").touch(0o600)
+    with umask(0o002):
+        cqs.attention(X, X, X, out=tmp_path / "out.zarr")
+    with umask(0o022):
+        output = ZarrFileOutput.create(tmp_path / "out.zarr", X.shape, X.dtype)
+        link(tmp_path / "out.zarr.unfinished/planted", private)
+        output.finish()
+    assert [path.stat().st_mode & 0o777 for path in (private, tmp_path / "out.zarr/zarr.json")] == [0o600, 0o664]
+
+
+def share_with_alice(path: Path, name: str = ACCESS, of_group: int = 0) -> bytes:
     """Do what `setfacl -m u:alice:rwx,g::-,o::-` does, and return the list."""
-    entries = [(0x1, 7, -1), (0x2, 7, ALICE), (0x4, 0, -1), (0x10, 7, -1), (0x20, 0, -1)]  # see Linux's posix_acl.h
+    entries = [(0x1, 7, -1), (0x2, 7, ALICE), (0x4, of_group, -1), (0x10, 7, -1), (0x20, 0, -1)]
     try:
         os.setxattr(path, name, struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries))
     except (AttributeError, OSError):
@@ -210,6 +223,16 @@ def test_an_output_that_is_shared_with_one_user_is_not_opened_to_a_group(tmp_pat
         system.setattr(os, "setxattr", failing(errno.ENOSPC))
         cqs.attention(X, X, X, out=out)
     assert out.stat().st_mode & 0o077 == 0
+
+
+def test_users_in_a_list_keep_their_rights_if_the_group_cannot_be_kept(shared: Path) -> None:
+    cqs.attention(X, X, X, out=(out := shared / "out.npy"))
+    os.chown(out, BOB, 60_003)
+    without_group = share_with_alice(out)
+    share_with_alice(out, of_group=6)
+    with acting_as(BOB):
+        cqs.attention(X, X, X, out=out)
+    assert (out.stat().st_gid, os.getxattr(out, ACCESS)) == (os.getegid(), without_group)
 
 
 def test_an_output_inherits_no_list_that_the_old_one_lacks(tmp_path: Path) -> None:

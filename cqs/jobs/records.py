@@ -72,7 +72,7 @@ def write_result(path: Path, owner: str, result: TaskResult) -> int:
             return 0
         if error.errno == errno.ESPIPE:  # another run would fail, too
             raise OutputError(f"{path} cannot be written: {reason_of(error)}") from None
-        suspect = "the permissions" if isinstance(error, PermissionError) else "the disk"
+        suspect = "the permissions" if error.errno == errno.EACCES else "the disk"
         remedy = f"earlier results are safe: check {suspect}, and run again"
         raise OutputError(f"{path} cannot be written: {error.strerror or error}; {remedy}") from None
     return n_bytes if is_kept else 0

@@ -101,18 +101,21 @@ def _opened_file(path: Path, mode: int) -> tuple[int, bool] | None:
         with suppress(FileExistsError):
             return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | PLAINLY, mode), True
         with suppress(FileNotFoundError):  # another run has just finished
-            # with the same flags, SMB would share the handle of the run that writes it, and drop its lock on closing
-            try:
-                return os.open(path, os.O_RDWR | os.O_NONBLOCK | PLAINLY), False
-            except PermissionError:
-                if not _is_of_another(path):
-                    raise
-            return os.open(path, os.O_RDONLY | os.O_NONBLOCK | PLAINLY), False
+            return _opened_for_lock(path), False
     return None
 
 
-def _is_of_another(path: Path) -> bool:
-    return os.lstat(path).st_uid != os.geteuid()
+def _opened_for_lock(path: Path) -> int:
+    """Open the file of another run, for writing if that is allowed.
+
+    With the flags of that run, SMB would share its handle, and drop its lock on closing.
+    """
+    try:
+        return os.open(path, os.O_RDWR | os.O_NONBLOCK | PLAINLY)
+    except PermissionError as error:
+        if error.errno != errno.EACCES:
+            raise
+    return os.open(path, os.O_RDONLY | os.O_NONBLOCK | PLAINLY)
 
 
 @contextmanager
@@ -122,7 +125,7 @@ def _naming_owner(path: Path) -> Iterator[None]:
         yield
     except PermissionError as error:
         with suppress(FileNotFoundError, PermissionError):
-            if _is_of_another(path):
+            if os.lstat(path).st_uid != os.geteuid():
                 error.strerror = f"{path.name} belongs to another user, and cannot be taken over"
         raise
 
@@ -137,9 +140,11 @@ def _lock(descriptor: int) -> None:
         try:
             flock(descriptor, LOCK_EX | LOCK_NB)
         except OSError as error:
-            if error.errno != errno.EBADF:
+            if error.errno not in (errno.EBADF, errno.ENOLCK):
                 raise
-            flock(descriptor, LOCK_SH | LOCK_NB)  # all that NFS allows for a file that is only open for reading
+            # All that NFS allows for a file that is only open for reading. It shows that no run writes it. Two runs
+            # that take it over at the same moment notice each other later, as where there are no locks.
+            flock(descriptor, LOCK_SH | LOCK_NB)
     except OSError as error:
         if error.errno == errno.EACCES:
             try:

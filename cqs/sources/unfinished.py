@@ -15,7 +15,7 @@ from cqs.backend.interrupts import delayed_interrupts
 from cqs.errors import OutputError
 from cqs.sources.file_locks import PLAINLY, forget, is_at, remove_locked, try_lock
 from cqs.sources.files import reason_of, tolerated
-from cqs.sources.permissions import copy_permissions
+from cqs.sources.permissions import copy_permissions, first_mode
 
 __all__ = ["Hold", "hold", "rename", "replaced_error", "try_hold", "unfinished_of"]
 
@@ -34,7 +34,8 @@ class Hold:
     target : Path
         Final path of the output.
     descriptor : int
-        Of the unfinished file or directory. The file object that `keep` and `discard` get is made from it.
+        Of the unfinished file or directory; for a directory on Windows, a duplicate of `lock`. The file object that
+        `keep` and `discard` get is made from it.
     lock : int or None
         Descriptor of a locked file beside it, which directories have, and on Windows all outputs.
     """
@@ -119,29 +120,29 @@ def hold(target: Path, is_directory: bool = False) -> Hold:
         If the output cannot be created, or another run is writing it.
     """
     try:
-        held = try_hold(target, is_directory, is_private=os.path.exists(target))
+        held = try_hold(target, is_directory, first_mode(target))
     except OSError as error:
         raise OutputError(f"{target} cannot be written: {reason_of(error)}") from None
     if held is None:
         locked = _lock_file_of(target) if is_directory or _IS_WINDOWS else unfinished_of(target)
         remedy = f"wait for it, or choose another path. If its machine is down, remove {locked.name}"  # as on NFS 3
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
-    copy_permissions(target, unfinished_of(target))
-    if held.lock is not None and not _IS_WINDOWS:  # whoever may write to the directory must see that it is locked
-        copy_permissions(unfinished_of(target), _lock_file_of(target))
+    copy_permissions(target, held.descriptor)
+    if held.lock is not None:  # whoever may write to the directory must be able to see that it is locked
+        copy_permissions(held.descriptor, held.lock)
     return held
 
 
-def try_hold(target: Path, is_directory: bool = False, is_private: bool = False) -> Hold | None:
+def try_hold(target: Path, is_directory: bool = False, mode: int = 0o666) -> Hold | None:
     """Do the same as `hold`, but return None if another run holds the lock, and raise plain OSErrors.
 
-    Only its owner may open a file that `is_private`. Others could go on reading it after its permissions were changed.
+    A file is created with this `mode`, and gets no permissions of an old one.
     """
     if _IS_WINDOWS:
         return _try_hold_on_windows(target, is_directory)
     if is_directory:
         return _try_hold_directory(target)
-    descriptor = try_lock(unfinished_of(target), mode=0o600 if is_private else 0o666)
+    descriptor = try_lock(unfinished_of(target), mode=mode)
     return None if descriptor is None else Hold(target, descriptor)
 
 
@@ -180,7 +181,7 @@ def _try_hold_on_windows(target: Path, is_directory: bool) -> Hold | None:
     try:
         if is_directory:  # which Windows cannot open
             path.mkdir(exist_ok=True)
-            return Hold(target, os.open(os.devnull, os.O_RDONLY), lock)
+            return Hold(target, os.dup(lock), lock)
         if path.exists() and path.stat().st_nlink > 1:  # a backup has left a hard link
             path.unlink()
         return Hold(target, os.open(path, os.O_RDWR | os.O_CREAT | PLAINLY, 0o666), lock)

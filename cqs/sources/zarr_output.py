@@ -23,7 +23,7 @@ from cqs.sources.files import files_in, reason_of, refuse_full, sync
 from cqs.sources.marks import NAME, mark, run_of
 from cqs.sources.on_disk import OnDisk
 from cqs.sources.overlap import shared_error, zarr_arrays_of
-from cqs.sources.permissions import copy_permissions, copy_permissions_inside
+from cqs.sources.permissions import copy_permissions_inside
 from cqs.sources.pieces import bounds_of, grown, pieces
 from cqs.sources.source import Input
 from cqs.sources.unfinished import Hold, hold, rename, replaced_error, unfinished_of
@@ -307,7 +307,7 @@ class ZarrFileOutput(ZarrOutput):
             self._refuse_foreign()
             is_marked = True
             self._mark({}, is_complete=True)
-            copy_permissions_inside(self.path, unfinished)
+            copy_permissions_inside(self.path, self._held[0].descriptor)
             sync([unfinished / "zarr.json"])
         except OSError as error:
             self._remove(is_marked)
@@ -364,10 +364,8 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         return
     if not (replaces and may_replace(target)):
         raise FileExistsError("something else has taken this name")
-    import tempfile  # imported late because it is slow
-
     # SeaweedFS takes a folder whose name begins with that of another for a part of it
-    old = Path(tempfile.mkdtemp(prefix=f"replaced-{target.name}-", dir=target.parent))
+    (old := target.with_name(f"replaced-{target.name}-{uuid.uuid4().hex[:8]}")).mkdir()
     try:
         rename(target, old / target.name)
         rename(unfinished, target)
@@ -377,6 +375,5 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         old.rmdir()
         raise
     shutil.rmtree(old, ignore_errors=True)
-    if old.exists():  # as when its folders belong to another user, who has to reach them
-        copy_permissions(old.parent, old)
+    if old.exists():  # as when its folders belong to another user
         logging.getLogger("cqs").warning("The array that %s has replaced cannot be removed: it is in %s", target, old)
