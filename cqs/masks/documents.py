@@ -1,7 +1,7 @@
 """Masks for packed sequences, in which tokens see only the tokens of their own document."""
 
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, product
 from typing import Any, Self, cast
@@ -126,11 +126,7 @@ class Documents(Deferrable):
     @untraced
     def _of_segments(cls, ids: Any, is_causal: bool) -> Self:
         rule, remedy = "be whole numbers, one for each token", "give rows of segment numbers, all with T tokens"
-        readable = _readable(ids) if hasattr(ids, "__array__") else ids
-        if isinstance(ids, Mapping | Set):
-            raise OptionError.of(
-                "ids", "be a sequence", f"a {type(ids).__name__}", "give a list in the order of tokens"
-            )
+        readable: Any = _readable(ids) if hasattr(ids, "__array__") else parts_of("ids", ids)
         try:
             numbers = np.asarray(readable if isinstance(readable, np.ndarray) else list(readable))
         except (TypeError, ValueError):  # rows of different lengths
