@@ -91,7 +91,7 @@ def describe_machine() -> dict[str, Any]:
     np.ones((2, 2)) @ np.ones((2, 2))
     x = np.zeros((1, 1, 1), np.float32)
     blas = blas_libraries()[0]
-    loops, vectors = (None if missing() else compiled(name) for name in ("loops", "vectors"))
+    loops, vectors = (None if missing() else compiled(name, "float32") for name in ("loops", "vectors"))
     cpu = {name.strip(): value.strip() for name, _, value in (x.partition(":") for x in _lines("/proc/cpuinfo"))}
     return {
         "cpu": cpu.get("model name", platform.processor()),

@@ -29,7 +29,7 @@ from cqs.engines import LocalEngine
 from cqs.kernels.numba.modules import compiled, missing
 
 for name in ("loops", "merging") if missing() is None else ():
-    compiled(name)  # an interrupt has to wait until this is loaded
+    compiled(name, "float32")  # an interrupt has to wait until this is loaded
 options = eval(sys.argv[1])
 started = threading.Event()
 

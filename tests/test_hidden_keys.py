@@ -77,10 +77,10 @@ def test_the_rest_of_the_mask_has_simple_tables() -> None:
 @pytest.mark.parametrize("is_array", [False, True])
 def test_joined_keys_are_hidden_likewise(is_array: bool) -> None:
     """With AMX, keys of several runs are side by side. These functions run on any processor."""
-    joined_keys: Any = compiled("joined")
-    hiding: Any = compiled("hiding")
-    panels: Any = compiled("panels")
-    scores: Any = compiled("scores")
+    joined_keys: Any = compiled("joined", "float32")
+    hiding: Any = compiled("hiding", "float32")
+    panels: Any = compiled("panels", "float32")
+    scores: Any = compiled("scores", "float32")
     runs = np.array([[1, 30, 250, 0, 0, 130], [0, 5, 60, 0, 0, 5]], np.int64)  # see `Tables.pieces`
     starts, hidden = np.array([0, 100], np.int64), np.zeros(400, bool)
     hidden[100 + 30 + 96 : 100 + 30 + 2 * 96 + 10], hidden[5:20] = True, True
@@ -106,7 +106,7 @@ def test_joined_keys_are_hidden_likewise(is_array: bool) -> None:
 def test_compiled_loops_compute_missing_values_and_padding(
     monkeypatch: pytest.MonkeyPatch, dtype: str, n_queries: int
 ) -> None:
-    loops = compiled("loops")
+    loops = compiled("loops", "float32")
     if loops is None or (loops.has_amx() and dtype != "float64"):
         pytest.skip("needs Numba, and products without AMX")
     q, dout = RNG.standard_normal((2, 4, n_queries, 20)).astype(dtype)

@@ -205,7 +205,7 @@ def test_bits_depend_neither_on_later_tokens_nor_on_threads() -> None:
     ],
 )
 def test_far_tiles_are_put_off_and_then_left_out(bias: str, low_tiles: list[int]) -> None:
-    (_, q, k, v), low_bias = inputs(), compiled("low_bias")
+    (_, q, k, v), low_bias = inputs(), compiled("low_bias", "float32")
     scores = Scores.of(AttentionProblem.of(q, k, v), q, None, BIASES[bias](), None).at((0,))
     changes = changes_of(replace(Region.whole(T, S), scores=scores), None, None, None, np.float32(1))
     block = SimpleNamespace(tokens=changes.tokens.ctypes.data, n_rows=T, n_lanes=T, n_wide=64)

@@ -305,7 +305,7 @@ def test_where_numba_is_broken_numpy_computes_and_says_so(monkeypatch: pytest.Mo
 
 @pytest.mark.lengthy
 def test_compilation_is_announced_unless_it_is_cached(tmp_path: Path) -> None:
-    code = "from cqs.kernels.numba.modules import compiled; compiled('merging')"  # takes the least time to compile
+    code = "from cqs.kernels.numba.modules import compiled; compiled('merging', 'float32')"  # the fastest to compile
     message = "Numba compiles cqs for float32 and this type of processor. This takes 20 to 70 seconds, and is cached.\n"
     for expected in (message, ""):
         found = subprocess.run(
@@ -325,7 +325,7 @@ def test_a_time_limit_while_code_is_loaded_reaches_the_caller(monkeypatch: pytes
         patch.setattr(numba_modules, "_uninterrupted", interrupted)
         with pytest.raises(TimeoutError, match="by a signal handler"):
             cqs.attention(x, x, x)
-    assert numba_modules.compiled("loops") is not None
+    assert numba_modules.compiled("loops", "float32") is not None
 
 
 @pytest.mark.lengthy
@@ -371,7 +371,7 @@ def test_a_numba_that_fails_is_named_with_its_remedy(error: str, remedy: str, mo
     numba_modules._warn.cache_clear()
     monkeypatch.setattr(numba_modules, "_loaded", fail)
     with pytest.warns(RuntimeWarning, match=re.escape(f"({error}), so another kernel computes: {remedy}")):
-        assert numba_modules.compiled.__wrapped__("loops") is None
+        assert numba_modules.compiled.__wrapped__("loops", "float32") is None
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ RNG = np.random.default_rng(0)
 
 @pytest.fixture(params=[np.float16, ml_dtypes.bfloat16])
 def dtype(request: pytest.FixtureRequest) -> Any:
-    narrowing: Any = numba_modules.compiled("narrowing")
+    narrowing: Any = numba_modules.compiled("narrowing", "float32")
     if request.param is np.float16 and not narrowing.HAS_FLOAT16:
         pytest.skip("this processor has no instructions for float16")
     return request.param
@@ -60,7 +60,7 @@ def test_outputs_of_16_bits_are_the_rounded_sums(dtype: Any, workers: int, order
 def test_outputs_and_gradients_are_rounded_by_compiled_code(
     dtype: Any, progress: bool | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    narrowing: Any = numba_modules.compiled("narrowing")
+    narrowing: Any = numba_modules.compiled("narrowing", "float32")
     n_rows, round_rows = [], narrowing.round_rows
     monkeypatch.setattr(narrowing, "round_rows", lambda *x: n_rows.append(x[-1]) or round_rows(*x))
     q, k = (RNG.standard_normal((2, n, 20), dtype=np.float32).astype(dtype) for n in (30, 50))

@@ -68,12 +68,12 @@ def _remedy(error: str) -> str:
 def unusable() -> str | None:
     """Return why the compiled loops cannot run, after trying to load them; None if they can."""
     lacking = missing()
-    is_broken = lacking is None and compiled("loops", "float32") is None  # as kernels ask, or it would be tried again
+    is_broken = lacking is None and compiled("loops", "float32") is None
     return "a Numba that does not work here" if is_broken else lacking
 
 
 @cache
-def compiled(name: str, dtype: str = "float32") -> ModuleType | None:
+def compiled(name: str, dtype: str) -> ModuleType | None:
     """Return a module of `cqs.kernels.compiled` for sums of this dtype, or None with a warning if Numba is broken.
 
     What a signal handler raises meanwhile, such as a time limit, is not taken for a failure of Numba.

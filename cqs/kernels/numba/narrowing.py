@@ -19,7 +19,7 @@ def round_into(out: Array, numbers: Array) -> bool:
         return False
     if out.shape != numbers.shape or not out.size or (out.itemsize, numbers.itemsize) != (2, 4):
         return False
-    narrowing = compiled("narrowing")
+    narrowing = compiled("narrowing", "float32")
     if narrowing is None or (dtype_name(out) == "float16" and not narrowing.HAS_FLOAT16):
         return False
     sources, targets = (places([x], KINDS[dtype_name(x)])[:, 0] for x in (numbers, out))
