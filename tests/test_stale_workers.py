@@ -3,13 +3,14 @@
 import pickle
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from cqs.engines.engine import _functions_of
 from cqs.functions.global_values import difference_in_globals, samples_of
 from cqs.masks import Predicate
-from cqs.masks.samples import code_of_caller
 
 CELL = """
 from functools import cache, partial
@@ -59,7 +60,8 @@ band, inherited, joined = Band(), Inherited(), Causal() & ~Band()
 """
 
     def code(cell: str) -> list[object]:
-        return code_of_caller(*defined(name, cell))
+        (mask,) = defined(name, cell)
+        return _functions_of(SimpleNamespace(problem=SimpleNamespace(mask=mask)))
 
     samples = samples_of(code(cell))
     assert difference_in_globals(samples, code(cell.replace("17", "18"))) is None  # which no worker reads
