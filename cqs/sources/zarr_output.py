@@ -364,7 +364,8 @@ def _replace(unfinished: Path, target: Path, replaces: bool) -> None:
         return
     if not (replaces and may_replace(target)):
         raise FileExistsError("something else has taken this name")
-    # SeaweedFS takes a folder whose name begins with that of another for a part of it
+    # SeaweedFS takes a folder whose name begins with that of another for a part of it. Unlike one of `mkdtemp`, this
+    # one is open to the owner of the old array, who may have to remove it.
     (old := target.with_name(f"replaced-{target.name}-{uuid.uuid4().hex[:8]}")).mkdir()
     try:
         rename(target, old / target.name)
