@@ -91,17 +91,21 @@ def test_nan_in_hidden_keys_and_other_queries_changes_no_bit() -> None:
 
 
 @pytest.mark.parametrize("library", ["numpy", "torch", "jax"])
-def test_a_sink_with_a_small_weight_is_not_taken_for_rounding(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("score", [3000, -3000])
+def test_a_sink_with_a_small_weight_is_not_taken_for_rounding(
+    score: int, library: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
-    q, k, sink = np.ones((1, 1, 1), np.float32), np.full((1, 1, 1), 3000, np.float32), np.float32([2993])
+    q, k, sink = np.ones((1, 1, 1), np.float32), np.full((1, 1, 1), score, np.float32), np.float32([score - 7])
     weight = 1 / (1 + np.exp(7))
-    np.testing.assert_allclose(dq_by(library, q, q, k, q, sink), 3000 * weight * (1 - weight), rtol=1e-3)
+    np.testing.assert_allclose(dq_by(library, q, q, k, q, sink), score * weight * (1 - weight), rtol=1e-3)
 
 
 @pytest.mark.parametrize("library", ["torch", "jax"])
-def test_libraries_know_that_they_have_all_keys(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("sinks", [None, np.float32([3, -np.inf])], ids=["no sinks", "sinks without weight"])
+def test_libraries_know_that_they_have_all_keys(sinks: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.backward.call.chosen_kernel", lambda *_: "blockwise")
-    assert_like_formula(dq_by(library, *with_offset(), None), with_offset())
+    assert_like_formula(dq_by(library, *with_offset(), sinks), with_offset())
 
 
 def dq_by(library: str, *arrays: Any) -> np.ndarray:

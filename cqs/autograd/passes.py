@@ -10,7 +10,8 @@ import cqs.tangents
 from cqs.autograd.layout import empty_by_tokens
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backend.dlpack import borrowed
-from cqs.backward import attention_backward, sink_logits_backward
+from cqs.backward import attention_backward
+from cqs.backward.sink_logits import counts_as_complete, sink_logits_backward
 from cqs.engines import as_engine
 from cqs.functions.trials import pass_on_quit
 from cqs.graphs import hidden_from_checkpoints
@@ -134,8 +135,9 @@ def backward(
     of_sinks = None
     if asks_sinks:  # first, while the other gradients take no memory
         of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse, memory=all_options["memory"])
+    is_complete = counts_as_complete(sinks)
     gradients: tuple[Array, ...] = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, is_complete=sinks is None, return_dbias=asks_bias, **all_options
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=is_complete, return_dbias=asks_bias, **all_options
     )
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)

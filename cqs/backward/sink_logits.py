@@ -14,11 +14,21 @@ from cqs.schedule.task import even_cuts
 from cqs.types import Array, Namespace
 from cqs.units import parse_bytes
 
-__all__ = ["sink_logits_backward"]
+__all__ = ["counts_as_complete", "sink_logits_backward"]
 
 _LEAST_BLOCK = 1 << 16  # numbers at a time; their temporary arrays fit in the least budget of a backward pass
 _OF_A_NUMBER = 32  # bytes of temporary arrays, at most
 _OF_A_ROW = 4  # numbers that a row counts beside those of its output, for its weight and its dot product
+_MOST_SMALL = 100  # magnitude of a sink logit; its weight is below e^-28 in `large_rows`, which begin at 128
+
+
+def counts_as_complete(sink_logits: Array | None) -> bool:
+    """Return `is_complete` for a log-sum-exp of all keys and these sinks: whether they have no weight in large rows."""
+    if sink_logits is None:
+        return True
+    xp = namespace_of(sink_logits=sink_logits)
+    with arrays_device(sink_logits), plain_arithmetic():
+        return bool(xp.all((xp.abs(sink_logits) <= _MOST_SMALL) | (sink_logits == -xp.inf)))
 
 
 def sink_logits_backward(

@@ -11,7 +11,8 @@ import numpy.typing as npt
 import cqs.api
 from cqs.backend.arrays import is_of_jax
 from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
-from cqs.backward import attention_backward, sink_logits_backward
+from cqs.backward import attention_backward
+from cqs.backward.sink_logits import counts_as_complete, sink_logits_backward
 from cqs.broadcasting import unexpanded
 from cqs.checks import refuse_ref, true_or_false
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError, refuse_unknown
@@ -310,7 +311,7 @@ def _gradients(
     if "sink_logits" in differentiated:  # first, while the other gradients take no memory
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, is_complete=sinks is None, **joined, return_dbias=asks_bias
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=counts_as_complete(sinks), **joined, return_dbias=asks_bias
     )
     named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
     return tuple(named[name] for name in ("q", "k", "v", *differentiated))
