@@ -84,9 +84,15 @@ def test_indices_in_the_batch_of_a_model_without_an_indexer_select_no_keys() -> 
         output(model_of("mistral", UNGROUPED), given, "cqs")
 
 
-def test_asking_for_weights_names_the_way_to_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    (q,), warnings = random((1, H, T, 8)), list[str]()
-    monkeypatch.setattr(transformers.logging.get_logger("transformers.cqs"), "warning_once", warnings.append)
+@pytest.fixture
+def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    given: list[str] = []
+    monkeypatch.setattr(transformers.logging.get_logger("transformers.cqs"), "warning_once", given.append)
+    return given
+
+
+def test_asking_for_weights_names_the_way_to_them(warnings: list[str]) -> None:
+    (q,) = random((1, H, T, 8))
     attend(q, q, q, None, output_attentions=False)
     assert not warnings
     attend(q, q, q, None, output_attentions=True)
@@ -129,6 +135,46 @@ def test_packed_texts_with_bounds_give_what_each_gives_alone(use_cache: bool) ->
         expected = torch.cat([model(text[None])[0] for text in texts], dim=1)
         model.set_attn_implementation("cqs")
         torch.testing.assert_close(model(**packed, use_cache=use_cache)[0], expected, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("kind", ["mistral", "stablelm"])
+@pytest.mark.parametrize("has_bounds", [False, True])
+@pytest.mark.parametrize("more", [{"use_cache": True}, {"use_cache": False}, {"attention_mask": torch.ones(1, 12)}])
+def test_a_warning_tells_whether_packed_texts_see_each_other(
+    more: dict[str, Any], has_bounds: bool, kind: str, warnings: list[str]
+) -> None:
+    cqs.huggingface.register()
+    model, texts = example_of(kind)[0].eval(), torch.arange(3, 15).split([5, 7])
+    collate = transformers.DataCollatorWithFlattening(return_flash_attn_kwargs=has_bounds)
+    packed = collate([{"input_ids": text.tolist()} for text in texts])
+    del packed["labels"]
+    model.set_attn_implementation("cqs")
+    with torch.no_grad():
+        are_apart = torch.allclose(model(**packed, **more)[0][:, 5:], model(texts[1][None])[0], atol=1e-4)
+    assert are_apart != bool(warnings)
+
+
+@pytest.mark.parametrize("kind", ["rule", "booleans", "numbers"])
+@pytest.mark.parametrize("padded", [[1, 1, 0, 1, 2, 3, 4], [0, 0, 0, 1, 2, 3, 4]], ids=["ones", "zeros"])
+def test_padding_is_not_taken_for_packed_texts(padded: list[int], kind: str, warnings: list[str]) -> None:
+    (q,), is_text = random((B, H, T, 8)), torch.arange(T) >= torch.tensor([[0], [2]])
+    function = transformers.masking_utils.causal_mask_function
+    rule = mask_of(batch_size=B, q_length=T, kv_length=T, mask_function=function, attention_mask=is_text)
+    booleans = is_text[:, None, None]
+    mask = {"rule": rule, "booleans": booleans, "numbers": booleans.double().log()}[kind]
+    attend(q, q, q, mask, position_ids=torch.tensor([[0, 1, 2, 3, 4, 0, 0], padded]))
+    assert not warnings
+
+
+def test_positions_may_begin_again_in_images_or_if_the_caller_says_so(warnings: list[str]) -> None:
+    (q,), positions = random((1, H, T, 8)), torch.arange(T)[None] % 4
+    attend(q, q, q, None, is_causal=False, has_vocabulary=False, position_ids=positions)
+    cqs.huggingface.register("ignoring", ignore=["position_ids"])
+    layer = SimpleNamespace(config=SimpleNamespace(vocab_size=100))
+    transformers.AttentionInterface()["ignoring"](layer, q, q, q, None, position_ids=positions)
+    assert not warnings
+    attend(q, q, q, None, is_causal=False, position_ids=positions)
+    assert "these texts see each other" in warnings[0]
 
 
 @pytest.mark.parametrize("kind", ["booleans", "numbers"])

@@ -14,7 +14,7 @@ from cqs.backend.dlpack import in_autocast
 from cqs.engines import as_engine
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import is_traced_by_torch
-from cqs.huggingface.extras import check_extras, checked_names, selection_of, texts_of, with_sinks
+from cqs.huggingface.extras import check_extras, checked_names, mixes_texts, selection_of, texts_of, with_sinks
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, check_batch, mask_of, without_blind_rows
 from cqs.masks import And, Causal, Mask, SlidingWindow
@@ -26,6 +26,11 @@ __all__ = ["register"]
 _OLDEST, _INSTALL = (5, 4), 'pip install "transformers>=5.4" torch'
 _OPTIONS = ("workers", "memory", "strategy", "engine")
 _NO_WEIGHTS = "cqs returns nothing for `output_attentions=True`; use `cqs.huggingface.attention_maps`, or 'eager'"
+_MIXED_TEXTS = (
+    "`position_ids` begin again within a row, but the mask lets these texts see each other. To keep them apart, give "
+    "`cu_seq_lens_q` and `cu_seq_lens_k`, or `use_cache=False` and no `attention_mask`; if the model ignores both, an "
+    "`attention_mask` of shape (B, 1, T, S). If it is meant: `cqs.huggingface.register(ignore=['position_ids'])`"
+)
 # Layers that count as causal by mistake, in some versions. Their own attention hides nothing if they get no mask.
 _NOT_CAUSAL = ("BridgeTowerSelfAttention", "ChineseCLIPVisionAttention", "MllamaTextCrossAttention")
 
@@ -116,7 +121,7 @@ def _attention(
         extras = {name: x for name, x in extras.items() if name not in ignored}
         check_extras(module, query, extras)
         if extras.get("output_attentions"):
-            import_module("transformers").logging.get_logger("transformers.cqs").warning_once(_NO_WEIGHTS)
+            _warn_once(_NO_WEIGHTS)
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)
         check_batch(mask, query.shape[0])
@@ -126,6 +131,8 @@ def _attention(
         mask, bias = _mask_and_bias(mask, position_bias)
         if texts is not None:  # `transformers` leaves them out if there is a cache
             mask = _both(mask, texts)
+        elif bias is None and mixes_texts(module, extras.get("position_ids"), mask, query, key):
+            _warn_once(_MIXED_TEXTS)
         if is_tensor(extras.get("indices")):  # some versions of `transformers` leave them out of the mask
             mask = _both(mask, selection_of(extras["indices"], S).cpu())
         query, key, value = in_autocast(query, key, value)
@@ -147,6 +154,10 @@ def _attention(
         return without_blind_rows(out, attention_mask).transpose(1, 2).contiguous(), None
 
     return attention
+
+
+def _warn_once(message: str) -> None:
+    import_module("transformers").logging.get_logger("transformers.cqs").warning_once(message)
 
 
 def _implied_mask(module: Any, T: int, S: int, is_causal: bool | None, window: Any) -> Mask | Array | None:

@@ -11,10 +11,10 @@ from cqs.backend.arrays import is_tensor
 from cqs.checks import as_index
 from cqs.errors import OptionError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
-from cqs.masks import Documents
+from cqs.masks import Documents, Mask
 from cqs.types import Array
 
-__all__ = ["check_extras", "checked_names", "selection_of", "texts_of", "with_sinks"]
+__all__ = ["check_extras", "checked_names", "mixes_texts", "selection_of", "texts_of", "with_sinks"]
 
 # Names of tensors that do not affect attention. Many models pass on whatever they are called with, so these include
 # what tokenizers and processors return.
@@ -62,7 +62,7 @@ def texts_of(module: Any, extras: dict[str, Any], query: Array, key: Array) -> D
 
     A model may pass them on to its encoder of images, too. So a layer without a vocabulary ignores them.
     """
-    if all(extras.get(name) is None for name in _BOUNDS) or not hasattr(getattr(module, "config", None), "vocab_size"):
+    if all(extras.get(name) is None for name in _BOUNDS) or not _has_vocabulary(module):
         return None
     (B, _, T, _), S = query.shape, key.shape[-2]
     of_queries, of_keys = (_bounds(name, extras.get(name)) for name in _BOUNDS)
@@ -75,6 +75,29 @@ def texts_of(module: Any, extras: dict[str, Any], query: Array, key: Array) -> D
         raise _refusal("cu_seq_lens_k", of_keys, B, S, remedy)
     lengths = ([np.diff(x[i : j + 1]) for i, j in pairwise(of_rows)] for x in (of_queries, of_keys))
     return Documents(*(x[0] if B == 1 else x for x in lengths))
+
+
+def mixes_texts(module: Any, positions: Any, mask: Mask | Array | None, query: Array, key: Array) -> bool:
+    """Whether `position_ids` begin again within a row, as for packed texts, at a token that sees the one before it.
+
+    FlashAttention would keep such texts apart. Only the first such token is looked at, and none beside a cache.
+    """
+    (B, H, T, _), S = query.shape, key.shape[-2]
+    fits = T == S > 2 and is_tensor(positions) and tuple(positions.shape) in ((1, T), (B, T)) and B > 0
+    if not (fits and _has_vocabulary(module)) or positions.is_meta or is_traced_by_torch() or is_transformed_by_torch():
+        return False
+    is_start = (positions[:, :-2] > 0) & (positions[:, 1:-1] == 0) & (positions[:, 2:] == 1)  # unlike padding
+    starts = is_start.nonzero()
+    if len(starts) == 0 or mask is None:
+        return len(starts) > 0
+    b, before = starts[0].tolist()
+    if not isinstance(mask, Mask):
+        return bool(mask.expand(B, H, T, S)[b, 0, before + 1, before])
+    return bool(mask.bind((B,), H, T, S).at((b, 0)).visible(np.array([before + 1]), np.array([before])).all())
+
+
+def _has_vocabulary(module: Any) -> bool:
+    return hasattr(getattr(module, "config", None), "vocab_size")
 
 
 def _covers(bounds: list[int], n_rows: int, n_tokens: int) -> bool:
