@@ -186,6 +186,8 @@ LOOKUPS = {
     "index of what is computed": lambda table, h, bucket: (2 * table.T)[h][bucket],
     "embedding": lambda table, h, bucket: torch.nn.functional.embedding(bucket, table)[..., h],
     "take": lambda table, h, bucket: table.take(2 * bucket + h),
+    "take by keywords": lambda table, h, bucket: torch.take(input=table, index=2 * bucket + h),
+    "embedding by keywords": lambda table, h, bucket: torch.embedding(weight=table, indices=bucket)[..., h],
     "index_select": lambda table, h, bucket: table[:, h].index_select(0, bucket.flatten()).view(bucket.shape),
     "of one pair": lambda table, h, bucket: table[bucket].sum(),
 }

@@ -150,3 +150,13 @@ def test_a_compiled_merge_refuses_what_does_not_fit(other: Any, error: type[Exce
     merged = compiled(lambda *x: cqs.merge(cqs.Partial(*x), cqs.Partial(*other(*x))), fullgraph=False)
     with pytest.raises(error):
         merged(numbers(2, 3, 4), numbers(2, 3))
+
+
+@pytest.mark.parametrize("name", ["scale", "softcap"])
+def test_export_names_an_option_that_is_a_tensor(name: str) -> None:
+    class Layer(torch.nn.Module):
+        def forward(self, x: Any, number: Any) -> Any:
+            return cqs.autograd.attention(x, x, x, **{name: number})
+
+    with pytest.raises(cqs.errors.OptionError, match=f"`{name}` must be a number of Python in a trace or an export"):
+        torch.export.export(Layer(), (torch.ones(2, 8, 8), torch.tensor(0.3)), strict=False)

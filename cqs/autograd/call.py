@@ -17,7 +17,7 @@ from cqs.backend.dlpack import in_autocast
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
-from cqs.graphs import hidden_from_checkpoints, is_transformed_by_torch, untraced
+from cqs.graphs import hidden_from_checkpoints, is_traced_by_torch, is_transformed_by_torch, untraced
 from cqs.masks import Mask
 from cqs.masks.conversion import as_mask, is_causal_bias
 from cqs.masks.samples import parts_of_caller
@@ -224,6 +224,9 @@ def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, 
             got = "a tensor that requires one, or is transformed"
             remedy = "to learn a scale, multiply q by it and give `scale=1`; to learn a cap, write it as `score_mod`"
             raise OptionError.of(name, "be a number, which has no gradient", got, remedy)
+        if is_tensor(x) and is_traced_by_torch():
+            remedy = "give a `float`; for a scale that changes, multiply q by it and give `scale=1`"
+            raise OptionError.of(name, "be a number of Python in a trace or an export", "a tensor", remedy)
     if score_mod is not None and is_transformed_by_torch():
         rule, remedy = "be left out inside a transform of `torch.func`", "use `torch.autograd.grad`, and batch axes"
         raise BackendError.of("score_mod", rule, "a function", remedy)

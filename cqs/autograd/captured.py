@@ -317,6 +317,8 @@ def _with_wide_sums(func: Any, args: list[Any], options: dict[str, Any]) -> Any:
 
     Thousands of pairs may share an entry. PyTorch would add their gradients in 16 bits, which loses most digits.
     """
+    if func in _PLACES_OF_TABLES and not args:  # as in `torch.take(input=table, index=x)`
+        args.append(options.pop("weight" if func is torch.embedding else "input"))
     place = _PLACES_OF_TABLES.get(func, len(args))
     table = args[place] if place < len(args) else None
     if table is None or not table.requires_grad or table.dtype not in (torch.float16, torch.bfloat16):
