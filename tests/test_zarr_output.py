@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import faulthandler
 import os
 import shutil
 import signal
@@ -82,6 +83,22 @@ def test_a_second_ctrl_c_does_not_wait() -> None:
     with pytest.raises(KeyboardInterrupt):
         press(steps := [])
     assert steps == [0, 1]
+
+
+@needs_unix
+@pytest.mark.usefixtures("ctrl_c_is_heard")
+@pytest.mark.parametrize("name", ["out", "job"])
+def test_another_library_keeps_its_handler_of_ctrl_c(name: str, tmp_path: Path) -> None:
+    """That of faulthandler is in front of Python's, as those of Polars and R are."""
+    with open(tmp_path / "heard", "w") as file:
+        faulthandler.register(signal.SIGINT, file, all_threads=False, chain=True)
+        try:
+            cqs.attention(X, X, X, **{name: tmp_path / "a.zarr"})
+            with pytest.raises(KeyboardInterrupt):
+                signal.raise_signal(signal.SIGINT)
+        finally:
+            faulthandler.unregister(signal.SIGINT)
+    assert (tmp_path / "heard").stat().st_size > 0
 
 
 @pytest.mark.parametrize("writes_more", [False, True])

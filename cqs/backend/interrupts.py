@@ -1,9 +1,11 @@
 """Ctrl-C: blocks of code that it must not interrupt, and settings that it must not leave changed."""
 
+import ctypes
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -14,6 +16,8 @@ from cqs.backend.amx import MAY_USE_AMX
 __all__ = ["delayed_interrupts", "restoring_settings"]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+_ACTION_BYTES = 512  # more than any system's `struct sigaction`, which is only handed back
 
 
 def restoring_settings(function: Function) -> Function:
@@ -54,7 +58,7 @@ def delayed_interrupts() -> Iterator[None]:
 
     try:
         if callable(handler):
-            signal.signal(signal.SIGINT, receive)
+            _set_handler(receive)
     except ValueError:  # in other threads than the main one, which Ctrl-C does not reach
         handler = None
     if not callable(handler):
@@ -63,6 +67,26 @@ def delayed_interrupts() -> Iterator[None]:
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, handler)
+        _set_handler(handler)
         if received:
             handler(*received[0])
+
+
+def _set_handler(handler: Callable[[int, Any], object]) -> None:
+    """Set Python's handler of Ctrl-C, and keep that of the system.
+
+    Polars and R put their own in front of Python's, which `signal.signal` alone would remove for good.
+    """
+    sigaction, action = _sigaction(), ctypes.create_string_buffer(_ACTION_BYTES)
+    is_saved = sigaction is not None and sigaction(signal.SIGINT, None, action) == 0
+    try:
+        signal.signal(signal.SIGINT, handler)
+    finally:
+        if is_saved:
+            sigaction(signal.SIGINT, action, None)
+
+
+@cache
+def _sigaction() -> Any:
+    """Return that function of the C library, or None. Browsers and Windows have no such signals."""
+    return getattr(ctypes.CDLL(None), "sigaction", None) if sys.platform in ("linux", "darwin") else None
