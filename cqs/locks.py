@@ -9,6 +9,8 @@ import threading
 from contextlib import suppress
 from typing import cast
 
+from cqs.machine import WAIT
+
 __all__ = ["new_lock"]
 
 
@@ -23,7 +25,8 @@ class _Lock(_thread.RLock):  # type: ignore[misc]
 
     def __enter__(self) -> None:  # type: ignore[override]
         try:
-            self.acquire()
+            while not self.acquire(True, WAIT):  # the holder may wait for the main thread, as functions of R do
+                pass
         except BaseException:
             with suppress(RuntimeError):  # if it was still waiting
                 self.release()

@@ -41,10 +41,33 @@ for workers in (1, 7):
     assert np.allclose(attention(x, x, x, workers=workers, kernel="numpy", engine=LocalEngine(2)), 1)
 """
 
+# As reticulate runs a function of R: by the main thread, when that next runs Python code
+ON_MAIN_THREAD = """
+import ctypes, threading, time
+import numpy as np
+import cqs
+
+def progress(done, total):
+    has_run = threading.Event()
+    pending = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(lambda _: has_run.set() or 0)
+    kept.append(pending)
+    if threading.current_thread() is not threading.main_thread():
+        time.sleep(0.2)  # until the main thread waits
+        ctypes.pythonapi.Py_AddPendingCall(pending, None)
+        has_run.wait()
+
+x, kept = np.ones((2, 2000, 16), np.float32), []
+cqs.attention(x, x, x, workers=13, kernel="numpy", engine=cqs.engines.LocalEngine(2), progress=progress)
+"""
+
 
 @needs_unix
 def test_no_signal_leaves_a_lock_held() -> None:
     subprocess.run([sys.executable, "-c", SIGNALS], timeout=100, check=True)
+
+
+def test_a_function_of_the_caller_may_wait_for_the_main_thread() -> None:
+    subprocess.run([sys.executable, "-c", ON_MAIN_THREAD], timeout=100, check=True)
 
 
 def test_an_interrupt_right_after_acquiring_leaves_no_lock_held() -> None:

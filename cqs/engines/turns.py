@@ -37,8 +37,11 @@ class Turns:
         self._waiting: dict[int, TaskResult] = {}
         self._next = 0
         self._is_closed = False
-        self._lock = new_lock()  # held by `with`, as Ctrl-C can prevent the release of a `Condition`
-        self._changed = threading.Condition(self._lock)
+        self._lock = new_lock()
+        # Held by `with`, as Ctrl-C can prevent the release of a `Condition`. It is not held while `accept` runs, which
+        # may need the main thread: a `Condition` takes its lock back without a timeout.
+        self._of_changes = new_lock()
+        self._changed = threading.Condition(self._of_changes)
 
     def add(self, result: TaskResult) -> None:
         """Add a result and pass on all results that are next in order. After `close`, discard it instead."""
@@ -50,6 +53,7 @@ class Turns:
             while self._next in self._waiting:
                 self._accept(self._waiting.pop(self._next))
                 self._next += 1
+        with self._of_changes:
             self._changed.notify_all()
             while not self._changed.wait_for(lambda: self._is_closed or i < self._next + self._most_ahead, WAIT):
                 raise_if_stopped()  # the result that it waits for may never come
@@ -59,4 +63,5 @@ class Turns:
         with self._lock:
             self._is_closed = True
             self._waiting.clear()
+        with self._of_changes:
             self._changed.notify_all()
