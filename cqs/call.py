@@ -16,11 +16,12 @@ from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_g
 from cqs.backend.choosing import where_computed
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed, stream_of
-from cqs.checks import check_axis_names, check_inputs, check_names, check_places, true_or_false
+from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError
 from cqs.functions.signatures import takes
 from cqs.jobs import Job, ResumingEngine, chosen_tasks
+from cqs.labelled_axes import check_labelled_axes
 from cqs.machine import total_memory
 from cqs.masks import Mask
 from cqs.placing import Place, choose_place, planned
@@ -108,7 +109,7 @@ def prepare_call(
     its job begins: the directory is created, or the inputs are compared with those of the call that began the job.
     """
     _check_arguments(q, k, v, out, return_lse, is_run, backend=backend, kernel=kernel, strategy=strategy)
-    check_axis_names(q, k, mask, v=v, out=out)
+    check_labelled_axes(q, k, mask, v=v, out=out)
     q, k, v, numbers, sink_logits, scale, softcap = without_gradients(
         q=q, k=k, v=v, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap
     )

@@ -3,16 +3,14 @@
 import numbers
 import operator
 import os
-import re
 from typing import Any
 
 import numpy as np
 
-from cqs.errors import BackendError, CQSError, OptionError, ShapeError
+from cqs.errors import BackendError, CQSError, OptionError
 
 __all__ = [
     "as_index",
-    "check_axis_names",
     "check_inputs",
     "check_listener",
     "check_names",
@@ -22,6 +20,7 @@ __all__ = [
     "is_distributed",
     "refuse_distributed",
     "refuse_ref",
+    "refuse_tensorflow",
     "refuse_units",
     "true_or_false",
     "unmasked_answer",
@@ -113,6 +112,14 @@ def refuse_ref(name: str, x: object) -> None:
         raise BackendError.of(name, "be an array", "a `Ref` of JAX", f"read it, as in `{name}[...]`")
 
 
+def refuse_tensorflow(name: str, x: object) -> None:
+    """Refuse tensors of TensorFlow and variables of Keras. Their graphs would take the result for a constant."""
+    if str(type(x).__module__).startswith(("tensorflow.", "keras.")) and hasattr(x, "shape"):
+        remedy = f"give `{name}.numpy()`, or use `tf.numpy_function`, which pass on no gradients; "
+        remedy += f"if Keras runs on PyTorch or JAX, give `{name}.value` to `cqs.autograd` or `cqs.jax`"
+        raise BackendError.of(name, "not belong to TensorFlow or Keras", type(x).__name__, remedy)
+
+
 def has_own_mask(x: object) -> bool:
     """Whether an object is a masked array of NumPy or Astropy. `np.asarray` would drop its mask."""
     return isinstance(x, np.ndarray) and hasattr(type(x), "mask") and hasattr(type(x), "filled")
@@ -148,24 +155,6 @@ def check_places(**arrays: object) -> None:
             getattr(x, "shape", None)
         except Exception as error:  # raised by h5py, for example
             raise OptionError.of(name, "be in a file that is open", str(error), "open it again") from None
-
-
-def check_axis_names(q: object, k: object, mask: object, **others: object) -> None:
-    """Refuse arrays of xarray that have an axis of q in another place. Axes are matched by position, not by name."""
-    if not (of_q := _axis_names(q)):
-        return
-    of_pairs = *of_q[:-1], *(_axis_names(k)[-2:-1] or _axis_names(mask)[-1:])
-    for name, x in {"k": k, "mask": mask, **others}.items():
-        due, got = of_pairs if name == "mask" else of_q, _axis_names(x)
-        if any(a != b and a in due and a is not None for a, b in zip(got[::-1], due[::-1], strict=False)):
-            rule = f"have its axes in the order {due}, as they are matched by position"
-            raise ShapeError.of(name, rule, got, "use `transpose` and `expand_dims`, or `rename` if the order is right")
-
-
-def _axis_names(x: object) -> tuple[object, ...]:
-    """Return the `dims` of an array of xarray, with None for made-up names such as "dim_0"; else ()."""
-    names = dims if isinstance(dims := getattr(x, "dims", None), tuple) else ()
-    return tuple(None if re.fullmatch(r"(phony_)?dim_\d+", str(name)) else name for name in names)
 
 
 def check_names(**options: object) -> None:

@@ -15,6 +15,7 @@ LAYERS = (
     (
         "errors",
         "checks",
+        "labelled_axes",
         "units",
         "types",
         "machine",

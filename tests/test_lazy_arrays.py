@@ -185,6 +185,37 @@ def test_axes_whose_names_are_in_another_order_are_refused(name: str, axes: str)
             function(**given, **more)
 
 
+def test_values_whose_tokens_are_in_another_place_are_refused() -> None:
+    with pytest.raises(ShapeError, match="`v` must have its axes in the order"):
+        cqs.attention(named("bhtd"), named("bhsd"), named("bhes"))
+
+
+def labelled(reverse: str = "") -> dict[str, xr.DataArray]:
+    """Return the arguments of attention with labels along all axes; `reverse` is an argument and one of its axes."""
+    arrays = {"q": named("bhtd"), "k": named("bhsd"), "v": named("bhse"), "mask": named("ts", bool)}
+    arrays["out"] = named("bhte")
+    return {
+        name: x.assign_coords({axis: list("zyx" if reverse == f"{name} {axis}" else "xyz") for axis in x.dims})
+        for name, x in arrays.items()
+    }
+
+
+@pytest.mark.parametrize("reverse", ["k b", "k h", "k d", "v b", "v s", "mask t", "mask s", "out b", "out t"])
+def test_labels_in_another_order_are_refused(reverse: str) -> None:
+    with pytest.raises(ShapeError, match=f"`{reverse[:-2]}` must have its labels in the order of `[qk]`"):
+        cqs.attention(**labelled(reverse))
+
+
+def test_values_may_have_other_labels_and_keys_any_order() -> None:
+    q, k, v, *_ = labelled().values()
+    k, v = (x.rename(s="t").sortby("t", ascending=False) for x in (k, v))
+    assert cqs.attention(q, k, v).all()
+    assert cqs.attention(q, k, v.assign_coords(t=list("yxw"))).all()
+    assert cqs.attention(q.variable, k, v.drop_vars("t")).all()
+    with pytest.raises(ShapeError, match="`v` must have its labels in the order of `k`"):
+        cqs.attention(q.data, k, v.sortby("t"))
+
+
 def test_axes_may_have_other_names_or_none() -> None:
     for keys, pairs in ("bgsd", "ts"), ("bhtd", "tu"), ("bhtd", "ut"), ("wxyz", "bhts"):
         assert cqs.attention(named("bhtd"), named(keys), named(keys), mask=named(pairs, bool)).all()

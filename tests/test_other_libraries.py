@@ -116,6 +116,19 @@ def test_subclasses_without_a_mask_or_a_unit_are_accepted(attributes: dict[str, 
     assert_exact(cqs.attention(Q, K, V.view(type("Plain", (np.ndarray,), attributes))), Q, K, V)
 
 
+@pytest.mark.parametrize("module", ["keras.src.backend", "tensorflow.python.framework.ops"])
+@pytest.mark.parametrize("name", [*ARRAYS, "scale"])
+def test_variables_of_keras_are_not_taken_for_arrays_on_disk(name: str, module: str) -> None:
+    variable = type("Variable", (Wrapper,), {"__module__": module})(ARRAYS.get(name, np.float32(1)))
+    with pytest.raises(BackendError, match=f"`{name}` must not belong to TensorFlow or Keras"):
+        cqs.attention(**ARRAYS | {name: variable})
+
+
+def test_a_dense_view_of_anndata_is_not_taken_for_sparse() -> None:
+    lists = np.arange(N)[:, None].view(type("ArrayView", (np.ndarray,), {"toarray": np.ndarray.copy}))
+    np.testing.assert_allclose(cqs.attention(Q, K, V, mask=cqs.masks.KeyLists(lists)), V, rtol=1e-6)
+
+
 def test_missing_values_inside_a_lazy_array_are_not_read_as_numbers() -> None:
     """As Dask has them if it reads netCDF."""
     dask = pytest.importorskip("dask.array")

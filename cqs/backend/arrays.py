@@ -22,7 +22,7 @@ from array_api_compat import (
 )
 
 from cqs.backend.subnormals import are_lost, with_subnormals
-from cqs.checks import has_own_mask, refuse_ref, refuse_units
+from cqs.checks import has_own_mask, refuse_ref, refuse_tensorflow, refuse_units
 from cqs.errors import BackendError
 from cqs.graphs import constant_in_graphs
 from cqs.host_arrays import by_dlpack
@@ -286,11 +286,12 @@ def refuse_gradients(**arrays: Array) -> None:
     Raises
     ------
     BackendError
-        If an array requires gradients. The message names it.
+        If an array requires gradients, or is one of TensorFlow or Keras, which do not tell. The message names it.
     """
     for name, array in arrays.items():
         if array is None or isinstance(array, np.ndarray):
             continue
+        refuse_tensorflow(name, array)
         if getattr(array, "requires_grad", False):
             rule = "not require gradients, which only `cqs.autograd.attention` passes on"
             raise BackendError.of(name, rule, "requires_grad=True", f"give `{name}.detach()`, or call that")

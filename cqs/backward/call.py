@@ -25,11 +25,12 @@ from cqs.backward.large_scores import corrected
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.worker import GradientWorker
-from cqs.checks import check_axis_names, check_inputs, check_names, check_places, true_or_false
+from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
+from cqs.labelled_axes import check_labelled_axes
 from cqs.masks import Mask
 from cqs.options import Options
 from cqs.problem import AttentionProblem, dtype_name
@@ -143,9 +144,9 @@ def attention_backward(
         Gradient of the loss with respect to `lse`, if the loss depends on it, for example because partial results are
         merged. By default 0.
     is_complete : bool
-        Whether `lse` is that of these keys alone, without sink logits or keys of another call. Weights of large scores
-        can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys have a large
-        offset in common.
+        Whether `lse` is that of these keys alone, without keys of another call or sink logits beyond ±100. Weights of
+        large scores can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys
+        have a large offset in common.
     workers : int, optional
         W, as for `cqs.attention`. It may differ from the forward pass. Threads share the key heads of a task, so the
         default is larger if there are many more threads than key heads. If neighbouring queries of a long sequence see
@@ -223,13 +224,13 @@ def attention_backward(
     reported = reporting(progress, on_event)
     check_inputs(dout=dout, q=q, k=k, v=v, out=out)
     check_places(dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse)
-    check_axis_names(q, k, mask, v=v, out=out, dout=dout)
+    check_labelled_axes(q, k, mask, v=v, out=out, dout=dout)
     check_names(kernel=kernel, strategy=strategy)
     dout, q, k, v, out, lse, dlse, numbers, scale, softcap = without_gradients(
         dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias), scale=scale, softcap=softcap
     )
     is_asked = _is_dbias_asked(return_dbias, bias)
-    true_or_false("is_complete", is_complete, "True says that `lse` has no sinks and no other keys")
+    true_or_false("is_complete", is_complete, "True says that `lse` has no other keys and no huge sinks")
     runner = as_engine(engine, q)
     (q, k, v, dout, lse, dlse, numbers, out), hand_out = borrowed(
         by_cupy=False, by_numpy=kernel in ("auto", "numba"), q=q, k=k, v=v, dout=dout, lse=lse, dlse=dlse,

@@ -16,13 +16,14 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.interrupts import restoring_settings
-from cqs.checks import check_axis_names, check_inputs, check_names, check_places
+from cqs.checks import check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
 from cqs.events import Emit
 from cqs.graphs import hidden_from_checkpoints, untraced
 from cqs.kernels.numba.kernel import uses_amx
 from cqs.kernels.recomputed_weights import large_rows
+from cqs.labelled_axes import check_labelled_axes
 from cqs.maps.adder import MapAdder
 from cqs.maps.bins import Bins
 from cqs.maps.budget import BinSizes, MapCandidate
@@ -153,7 +154,7 @@ def attention_map(
     reported = reporting(progress, on_event)
     check_inputs(q=q, k=k)
     check_places(q=q, k=k, lse=lse)
-    check_axis_names(q, k, mask)
+    check_labelled_axes(q, k, mask)
     check_names(kernel=kernel, strategy=strategy)
     q, k, lse, numbers, sink_logits, scale, softcap = without_gradients(
         q=q, k=k, lse=lse, bias=numbers_of(bias), sink_logits=sink_logits, scale=scale, softcap=softcap

@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 from array_api_compat import is_array_api_obj, is_dask_array, is_jax_array, is_torch_array
 
-from cqs.checks import has_own_mask, refuse_distributed, refuse_ref, refuse_units
+from cqs.checks import has_own_mask, refuse_distributed, refuse_ref, refuse_tensorflow, refuse_units
 from cqs.errors import BackendError, DTypeError, ShapeError
 from cqs.types import Booleans
 
@@ -42,6 +42,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     """View an array of another library as a NumPy array. Reject arrays on disk, which would be read as a whole."""
     refuse_distributed(name, array)
     refuse_ref(name, array)
+    refuse_tensorflow(name, array)
     refuse_units(name, array)
     if is_traced(array):
         raise BackendError.of(name, "hold numbers", "a value that JAX traces", "make it by NumPy, or before `jax.jit`")
@@ -50,7 +51,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         array = array.to_numpy()
     if bool(is_dask_array(array)) and not is_lazy:  # whose chunks may have masks
         array = array.compute()
-    if hasattr(array, "toarray"):
+    if hasattr(array, "toarray") and not isinstance(array, np.ndarray):  # anndata gives its dense views that method
         rule, remedy = "have a value for every pair", "give `x.toarray()`"
         raise BackendError.of(name, rule, f"{type(array).__name__}, which is sparse", remedy)
     if is_lazy or (hasattr(array, "shape") and not is_array_api_obj(array)):

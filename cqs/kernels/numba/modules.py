@@ -62,7 +62,8 @@ def _remedy(error: str) -> str:
         return "allow executable memory, which SELinux or systemd's MemoryDenyWriteExecute may forbid"
     if "no locator available" not in error:  # Numba's words for a cache that it cannot write to
         return f"{_INSTALL} -U"
-    return _WRITABLE if os.path.isfile(__file__) else "unpack or install cqs, so that its sources are files"
+    has_sources = __file__.endswith(".py") and os.path.isfile(__file__)
+    return _WRITABLE if has_sources else "unpack or install cqs, so that its sources are files"
 
 
 def unusable() -> str | None:
