@@ -43,6 +43,7 @@ CASES = [
     *(Case(8, 2048, 2048, D, dtype="bfloat16") for D in (64, 128)),
     *(Case(8, 2048, 2048, D, dtype=x, way="backward") for x in ("float32", "float64", "bfloat16") for D in (64, 128)),
     *(Case(32, T, 8192, 128, dtype=dtype) for dtype in ("float32", "float16") for T in (1, 16)),
+    *(Case(8, T, 32768, D, dtype=x) for x, D in (("bfloat16", 128), ("float16", 64)) for T in (8, 10, 24)),
     *(Case(8, 2048, 2048, 64, W, way="causal") for W in (1, 57, 133)),  # 133 tasks are too many to be cached
     Case(768, 128, 128, 64),
     Case(512, 32, 32, 64),

@@ -34,8 +34,8 @@ MASKS = {
 @given(
     T=st.integers(1, 7),
     S=st.integers(1, 300),
-    heads=st.sampled_from([(1, 1), (3, 3), (4, 2), (6, 1)]),
-    widths=st.sampled_from([(16, 16), (64, 8), (32, 40), (48, 1), (20, 16), (7, 3)]),
+    heads=st.sampled_from([(1, 1), (3, 3), (4, 2), (6, 1), (8, 2), (7, 1)]),
+    widths=st.sampled_from([(16, 16), (64, 8), (80, 64), (32, 40), (48, 1), (20, 16), (7, 3)]),
     dtype=st.sampled_from([np.float32, np.float16, bfloat16]),
     mask=st.sampled_from(sorted(MASKS)),
     change=st.sampled_from([{}, {"softcap": 2.0}, {"bias": ALiBi.standard}, {"scale": 30.0}, {"scale": -0.1}]),
@@ -49,13 +49,42 @@ def test_few_queries_are_exact(T, S, heads, widths, dtype, mask, change) -> None
     assert_exact(out, q, k, v, lse=lse, mask=MASKS[mask](T, S), **change)
 
 
-@pytest.mark.parametrize("dtype", [np.float32, np.float16, bfloat16, np.float64])
-def test_the_bits_of_a_query_do_not_depend_on_how_many_share_its_keys(dtype: object) -> None:
-    q, k, v = inputs(6, 1, 1, 211, 48, 32, dtype)
+@pytest.mark.parametrize(
+    ("dtype", "H", "D"),
+    [*((x, 6, 48) for x in (np.float32, np.float16, bfloat16, np.float64)), (np.float16, 10, 64), (bfloat16, 10, 128)],
+)
+def test_the_bits_of_a_query_do_not_depend_on_how_many_share_its_keys(dtype: object, H: int, D: int) -> None:
+    q, k, v = inputs(H, 1, 1, 211, D, 32, dtype)
     out, lse = cqs.attention(q, k, v, scale=3.0, return_lse=True, kernel="numba")
     assert_exact(out, q, k, v, scale=3.0, lse=lse)
-    for n in range(1, 6):
+    for n in range(1, H):
         np.testing.assert_array_equal(cqs.attention(q[-n:], k, v, scale=3.0, return_lse=True)[1], lse[-n:])
+
+
+@pytest.mark.parametrize("dtype", [np.float16, bfloat16])
+@pytest.mark.parametrize(("H", "T"), [(7, 1), (5, 2), (11, 1), (8, 4), (11, 3)])
+@pytest.mark.parametrize("mask", MASKS)
+def test_16_bit_rows_give_the_same_bits_in_place_as_copied(mask: str, H: int, T: int, dtype: object) -> None:
+    """Rows with gaps are copied for more than six queries."""
+    q, k, v = inputs(2 * H, 2, T, 211, 64, 80, dtype)
+    v[:, ::3] /= 2**15  # subnormal in float16
+    by_tokens = (x.swapaxes(0, 1).copy().swapaxes(0, 1) for x in (k, v))
+    options = {"mask": MASKS[mask](T, 211), "kernel": "numba"}
+    out, of_copies = (cqs.attention(q, *x, out=np.empty((2 * H, T, 80), "f4"), **options) for x in ((k, v), by_tokens))
+    assert_exact(out.astype(dtype), q, k, v, mask=options["mask"])
+    np.testing.assert_array_equal(out, of_copies)
+
+
+@pytest.mark.parametrize(
+    ("H", "T", "has_blocks"), [(8, 1, False), (3, 3, False), (3, 3, True), (1, 10, True), (1, 11, False), (2, 7, False)]
+)
+def test_all_passes_and_plans_round_huge_16_bit_scores_alike(H: int, T: int, has_blocks: bool) -> None:
+    q, k, v = inputs(H, 1, T, 512, 64, 1, np.float16)
+    mask = Blocks(np.random.default_rng(0).random((T, 32)) < 0.5, (1, 16)) if has_blocks else None
+    options = {"scale": 2.0**20, "mask": mask}
+    out, lse = cqs.attention(q, k, v, return_lse=True, workers=7, **options)
+    assert cqs.attention_backward(np.ones_like(out), q, k, v, out, lse, **options).dv.sum() == H * T
+    np.testing.assert_allclose(cqs.attention_map(q, k, lse, **options).sum(axis=-1), 1, rtol=1e-6)
 
 
 @pytest.mark.parametrize("mask", ["none", "at the end", "pairs"])

@@ -4,7 +4,7 @@ import numpy as np
 from numba import boolean, int64, void
 from numba.extending import register_jitable
 
-from cqs.schedule.block_sizes import PANEL, TILE_KEYS
+from cqs.schedule.block_sizes import FEW_LANES, PANEL, TILE_KEYS
 
 from .decorators import compiled, inlined, linked, of_vectors
 from .dots import SCORE_ROW, is_of_few, score_few
@@ -80,6 +80,7 @@ _LIFTED, _LOWER = as_real(2.0**LIFT), as_real(2.0**-LIFT)
 _LOWEST = LIMITS.min
 _MOST_IN_PLACE = 128 * 256  # queries times bytes of a row; beyond it, a copy of the rows saves more time than it takes
 _MOST_KEY_BYTES = 1024  # of a key that any number of queries read in place
+_MOST_CONVERTING = 32  # queries that convert 16-bit values whenever they load them; more gain nothing from it
 _ENOUGH = as_real(8)  # weights may reach 2^8 before the maximum is raised
 
 
@@ -293,8 +294,12 @@ def _access_of(block, rows, are_keys):
     """Return how a block reads keys or values; see `readable`.
 
     Keys are read number by number, and a few rows at a time, so a copy gains nothing unless these share cache sets.
+    Values, and the keys of dot products, are read as vectors, so 16-bit ones can be converted in registers. But rows
+    with gaps would leave the cache before more than `FEW_LANES` queries have used them.
     """
-    if is_of_few(block):
+    if is_of_few(block) and (block.n_lanes <= FEW_LANES or is_contiguous(rows)):
+        return HALVES_IN_PLACE
+    if not are_keys and rows.kind != OWN_KIND and block.n_lanes <= _MOST_CONVERTING and is_contiguous(rows):
         return HALVES_IN_PLACE
     gains_little = block.n_lanes * rows.row_bytes <= _MOST_IN_PLACE or (are_keys and rows.row_bytes <= _MOST_KEY_BYTES)
     return IN_PLACE if gains_little and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
