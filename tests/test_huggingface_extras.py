@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import OptionError, ShapeError
 from cqs.huggingface.masks import mask_of
 
 torch = pytest.importorskip("torch")
@@ -164,6 +164,14 @@ def test_padding_is_not_taken_for_packed_texts(padded: list[int], kind: str, war
     mask = {"rule": rule, "booleans": booleans, "numbers": booleans.double().log()}[kind]
     attend(q, q, q, mask, position_ids=torch.tensor([[0, 1, 2, 3, 4, 0, 0], padded]))
     assert not warnings
+
+
+def test_packed_positions_do_not_change_which_masks_are_taken() -> None:
+    (q,), positions = random((1, H, T, 8)), torch.arange(T)[None] % 4
+    seen = np.tri(T, dtype=bool)
+    torch.testing.assert_close(attend(q, q, q, seen, position_ids=positions), attend(q, q, q, seen))
+    with pytest.raises(ShapeError, match="mask"):
+        attend(q, q, q, torch.ones(1, 1, T, T - 2, dtype=torch.bool), position_ids=positions)
 
 
 def test_positions_may_begin_again_in_images_or_if_the_caller_says_so(warnings: list[str]) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from cqs.backend.arrays import is_tensor
+from cqs.broadcasting import broadcasts
 from cqs.checks import as_index
 from cqs.errors import OptionError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
@@ -91,9 +92,10 @@ def mixes_texts(module: Any, positions: Any, mask: Mask | Array | None, query: A
     if len(starts) == 0 or mask is None:
         return len(starts) > 0
     b, before = starts[0].tolist()
-    if not isinstance(mask, Mask):
-        return bool(mask.expand(B, H, T, S)[b, 0, before + 1, before])
-    return bool(mask.bind((B,), H, T, S).at((b, 0)).visible(np.array([before + 1]), np.array([before])).all())
+    if isinstance(mask, Mask):
+        return bool(mask.bind((B,), H, T, S).at((b, 0)).visible(np.array([before + 1]), np.array([before])).all())
+    is_usual = is_tensor(mask) and broadcasts(mask.shape, (B, H, T, S))  # attention explains what is wrong
+    return is_usual and bool(mask.expand(B, H, T, S)[b, 0, before + 1, before])
 
 
 def _has_vocabulary(module: Any) -> bool:
