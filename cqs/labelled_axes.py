@@ -47,7 +47,15 @@ def _counterparts(name: str, axis: int) -> list[tuple[str, int]]:
 
 def _are_reordered(a: Any, b: Any) -> bool:
     """Whether two indexes of pandas differ only in order. Other labels may be meant, as for values of a later time."""
-    return a is not None and b is not None and len(a) == len(b) and not a.equals(b) and set(a) == set(b)
+    if a is None or b is None or len(a) != len(b) or a.equals(b):
+        return False
+    try:
+        if not (len(a) > 1 and a[0] in b and a[-1] in b and a.is_unique and b.is_unique):  # spares a table of labels
+            return False
+        places = b.get_indexer(a)
+    except (TypeError, LookupError):  # labels that cannot be compared
+        return False
+    return bool(places.min() >= 0 and (places[1:] < places[:-1]).any())
 
 
 def _names(x: object) -> tuple[object, ...]:
@@ -57,5 +65,6 @@ def _names(x: object) -> tuple[object, ...]:
 
 
 def _labels(x: Any, axis: int) -> Any:
-    """Return the index of an axis, which is counted from the end, or None if it has none."""
-    return x.indexes.get(x.dims[axis]) if len(_names(x)) >= -axis and hasattr(x, "indexes") else None
+    """Return the index of an axis, which is counted from the end, or None if it has none of pandas."""
+    index: Any = x.xindexes.get(x.dims[axis]) if len(_names(x)) >= -axis and hasattr(x, "xindexes") else None
+    return index.index if hasattr(getattr(index, "index", None), "get_indexer") else None

@@ -9,6 +9,7 @@ from typing import Any
 import dask
 import dask.array as da
 import numpy as np
+import pandas as pd
 import pytest
 import xarray as xr
 import zarr
@@ -214,6 +215,37 @@ def test_values_may_have_other_labels_and_keys_any_order() -> None:
     assert cqs.attention(q.variable, k, v.drop_vars("t")).all()
     with pytest.raises(ShapeError, match="`v` must have its labels in the order of `k`"):
         cqs.attention(q.data, k, v.sortby("t"))
+
+
+TIMES = pd.date_range("2020", periods=3, tz="UTC")
+
+
+@pytest.mark.parametrize(
+    ("of_keys", "of_values"),
+    [
+        (TIMES, TIMES.tz_convert("Asia/Tokyo")),
+        (TIMES, TIMES.tz_localize(None)),
+        (TIMES, TIMES.shift(1)),
+        (pd.Index([1, 2, 3]), pd.Index([1, 2, 3], dtype="Int64")),
+        (pd.Index([1, 1, 2]), pd.Index([1, 2, 2])),
+        (pd.Index([1, 2, 3]), pd.Index(["1", "2", "3"])),
+        (pd.Index([{1}, {2}, {3}]), pd.Index([{2}, {3}, {4}])),
+    ],
+    ids=["zones", "no zone", "later", "dtypes", "repeated", "texts", "unhashable"],
+)
+def test_labels_that_are_not_reordered_are_accepted(of_keys: Any, of_values: Any) -> None:
+    k, v = named("bhsd").assign_coords(s=of_keys), named("bhse").assign_coords(s=of_values)
+    assert cqs.attention(named("bhtd"), k, v).all()
+
+
+def test_an_index_that_is_not_of_pandas_is_left_alone() -> None:
+    class Own(xr.Index):
+        @classmethod
+        def from_variables(cls, variables: Any, *, options: Any) -> "Own":
+            return cls()
+
+    x = named("bhtd").assign_coords(place=("t", [1, 2, 3])).set_xindex("place", Own)
+    assert cqs.attention(x, x, x).all()
 
 
 def test_axes_may_have_other_names_or_none() -> None:
