@@ -313,6 +313,7 @@ def _bar(columns: tuple[Any, ...], is_lasting: bool = False, is_quiet: bool = Fa
         auto_refresh=has_threads(),
         transient=not is_lasting,
         redirect_stdout=False,
+        redirect_stderr=not is_lasting,  # a caller's stderr stays its own: forked workers could hang in rich's lock
         disable=is_hidden,
     )
     with nullcontext() if is_hidden else bar:  # before rich 14.3, a disabled bar prints an empty line

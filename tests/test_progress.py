@@ -2,6 +2,7 @@
 
 import errno
 import io
+import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -200,6 +201,13 @@ def test_a_quiet_bar_writes_nothing(capsys: pytest.CaptureFixture[str]) -> None:
         cqs.attention(q, q, q, workers=3, progress=bar)
     captured = capsys.readouterr()
     assert (captured.out, captured.err) == ("", "")
+
+
+def test_the_bar_of_a_call_leaves_stderr_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")  # so that rich takes it for a terminal
+    x, seen = np.ones((1, 8, 2), np.float32), set()
+    cqs.attention(x, x, x, progress=True, on_event=lambda _: seen.add(sys.stderr))
+    assert seen == {sys.stderr}
 
 
 def test_a_bar_in_a_terminal_shows_rate_and_remaining_time(monkeypatch: pytest.MonkeyPatch) -> None:
