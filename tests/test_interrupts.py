@@ -123,6 +123,23 @@ def test_an_interrupted_check_of_gradients_leaves_nothing_changed() -> None:
         assert all(pool.submit(is_interrupted, check, PLACES[1], n, KeyboardInterrupt).result() for n in range(12))
 
 
+@pytest.mark.parametrize("kind", ["TorchFunctionMode", "set_grad_enabled", "saved_tensors_hooks"])
+def test_an_interrupted_score_mod_leaves_autograd_as_it_was(kind: str) -> None:
+    torch = pytest.importorskip("torch")
+    x, factor = torch.ones(1, 4, 2), torch.ones((), requires_grad=True)
+
+    def attempt(n_chances: int) -> bool:
+        call = partial(cqs.autograd.attention, x, x, x, score_mod=lambda s, b, h, i, j: s * factor)
+        was_interrupted = is_interrupted(call, (f"{kind}.__enter__", f"{kind}.__exit__"), n_chances, KeyboardInterrupt)
+        assert torch.is_grad_enabled()
+        assert not torch.overrides.has_torch_function((x,))  # as it has in a mode
+        with torch.autograd.graph.disable_saved_tensors_hooks("hooks were left"):
+            return was_interrupted
+
+    with ThreadPoolExecutor(1) as pool:
+        assert next(n for n in count() if not pool.submit(attempt, n).result()) > 2
+
+
 _IMPORTS = """
 import sys, threading
 import numpy as np

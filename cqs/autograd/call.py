@@ -14,6 +14,7 @@ from cqs.autograd.mask_copies import unchanging
 from cqs.backend.arrays import is_dual, is_tensor, may_have_derivative
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.dlpack import in_autocast
+from cqs.backend.interrupts import restoring_settings
 from cqs.checks import check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
@@ -155,6 +156,7 @@ def attention_by_tokens(q: Array, k: Array, v: Array, **options: Any) -> Any:
     return _attention(q, k, v, by_tokens=True, **_DEFAULTS | options)
 
 
+@restoring_settings
 def _attention(
     q: Array, k: Array, v: Array, *, mask: Mask | Array | None, bias: Array | ALiBi | Relative | None,
     sink_logits: Array | None, dropout_p: float, seed: int | None, return_lse: bool, by_tokens: bool = False,

@@ -1,7 +1,6 @@
 """Tensors that a caller's function caches without their history. Imported on first use, since it needs PyTorch."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
@@ -50,11 +49,13 @@ class LostHistory:
         return self._is_recorded and id(answer) in self._tensors
 
 
-@contextmanager
-def with_gradients() -> Iterator[None]:
-    """Enable gradients if they are off, so that a function caches nothing without history. No checkpoint sees that."""
-    if torch.is_grad_enabled():
-        yield
-        return
-    with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
-        yield
+def with_gradients() -> AbstractContextManager[object]:
+    """Enable gradients if they are off, so that a function caches nothing without history. No checkpoint sees that.
+
+    This is no generator: after an interrupt, that would switch them off whenever it is collected.
+    """
+    stack = ExitStack()
+    if not torch.is_grad_enabled():
+        stack.enter_context(torch.enable_grad())
+        stack.enter_context(torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x))
+    return stack

@@ -21,7 +21,7 @@ _ACTION_BYTES = 512  # more than any system's `struct sigaction`, which is only 
 
 
 def restoring_settings(function: Function) -> Function:
-    """Decorate a function, so that after an exception, NumPy's warnings, AMX and the threads of BLAS are as before.
+    """Decorate a function, so that after an exception, the settings of NumPy, AMX, BLAS and autograd are as before.
 
     `with` is not enough: an interrupt in `__enter__` or `__exit__` skips the rest of it.
     """
@@ -29,6 +29,7 @@ def restoring_settings(function: Function) -> Function:
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         errors, may_use_amx, is_nested = np.geterr(), MAY_USE_AMX.get(), blas.is_inside()
+        of_autograd = _of_autograd()
         try:
             return function(*args, **kwargs)
         except BaseException:  # the handler of a time limit may raise anything
@@ -36,9 +37,34 @@ def restoring_settings(function: Function) -> Function:
             MAY_USE_AMX.set(may_use_amx)
             if not is_nested:
                 blas.leave_all()
+            if of_autograd is not None:
+                _restore_autograd(*of_autograd)
             raise
 
     return cast(Function, call)
+
+
+def _of_autograd() -> tuple[bool, int, object] | None:
+    """Return what cqs changes around a `score_mod`: gradient mode, number of function modes, hooks of saved tensors.
+
+    The result is None without PyTorch. The last two have no public interface.
+    """
+    torch: Any = sys.modules.get("torch")
+    try:
+        native = torch._C
+        hooks = getattr(native._autograd, "_top_saved_tensors_default_hooks", None)  # not in old versions
+        return native.is_grad_enabled(), native._len_torch_function_stack(), hooks and hooks(True)
+    except AttributeError:  # also while another thread is importing it
+        return None
+
+
+def _restore_autograd(has_gradients: bool, n_modes: int, hooks: object) -> None:
+    torch: Any = sys.modules["torch"]
+    while (now := _of_autograd()) is not None and now[1] > n_modes:
+        torch._C._pop_torch_function_stack()
+    while (now := _of_autograd()) is not None and now[2] not in (hooks, None):
+        torch._C._autograd._pop_saved_tensors_default_hooks()
+    torch._C._set_grad_enabled(has_gradients)
 
 
 @contextmanager
@@ -81,6 +107,9 @@ def _set_handler(handler: Callable[[int, Any], object]) -> None:
     is_saved = sigaction is not None and sigaction(signal.SIGINT, None, action) == 0
     try:
         signal.signal(signal.SIGINT, handler)
+    except ValueError:  # nothing has changed, and the main thread may be setting a handler right now
+        is_saved = False
+        raise
     finally:
         if is_saved:
             sigaction(signal.SIGINT, action, None)

@@ -4,7 +4,7 @@ import re
 import sys
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 __all__ = ["INVERTED_BOOL", "ignoring_errors", "ignoring_warnings", "pass_on_quit"]
@@ -36,9 +36,11 @@ def ignoring_warnings(beginning: str = "") -> Iterator[None]:
     """
     filters: Any = warnings.filters
     ignoring = "ignore", re.compile(beginning), Warning, None, 0
-    filters.insert(0, ignoring)
     try:
+        filters.insert(0, ignoring)
         yield
     finally:
-        with suppress(ValueError):  # if the filters were reset
+        try:  # noqa: SIM105, since Ctrl-C may come in `suppress`, and would leave the filter for good
             filters.remove(ignoring)
+        except ValueError:  # if the filters were reset
+            pass

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from cqs.backend.arrays import is_tensor
+from cqs.backend.modes import outside_inference
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.functions.trials import pass_on_quit
@@ -131,7 +132,7 @@ def with_vjp(
     torch: Any = import_module("torch")
     # in place of a checkpoint's hooks; a result that is saved with its history would keep itself alive
     as_it_is = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
-    with torch.inference_mode(False), torch.enable_grad(), as_it_is:
+    with outside_inference(), torch.enable_grad(), as_it_is:
         input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
         new = score_mod(input_scores.requires_grad_(), queries, keys)
     used = [x for x in _leaves_in_graph(new) if x is not input_scores]
@@ -141,7 +142,7 @@ def with_vjp(
     def differentiate(dnew: Array) -> tuple[Array, Terms]:
         if not new.requires_grad:
             return dnew * 0, []
-        with torch.inference_mode(False):
+        with outside_inference():
             of_new = as_tensor(dnew).to(new.dtype, copy=True)
             dscores, *of_used = torch.autograd.grad(new, [input_scores, *used], of_new, allow_unused=True)
         dscores = torch.zeros_like(input_scores) if dscores is None else dscores
