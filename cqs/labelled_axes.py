@@ -3,6 +3,8 @@
 import re
 from typing import Any
 
+import numpy as np
+
 from cqs.errors import ShapeError
 
 __all__ = ["check_labelled_axes"]
@@ -47,15 +49,15 @@ def _counterparts(name: str, axis: int) -> list[tuple[str, int]]:
 
 def _are_reordered(a: Any, b: Any) -> bool:
     """Whether two indexes of pandas differ only in order. Other labels may be meant, as for values of a later time."""
-    if a is None or b is None or len(a) != len(b) or a.equals(b):
+    if a is None or b is None or len(a) != len(b) or a.nlevels != b.nlevels or a.equals(b):
         return False
     try:
-        if not (len(a) > 1 and a[0] in b and a[-1] in b and a.is_unique and b.is_unique):  # spares a table of labels
+        if a.is_monotonic_increasing and b.is_monotonic_increasing:  # the usual case needs no table of labels
             return False
-        places = b.get_indexer(a)
-    except (TypeError, LookupError):  # labels that cannot be compared
+        of_a, of_b = a.append(b).factorize()[0].reshape(2, -1)
+    except TypeError:  # labels that cannot be hashed or compared
         return False
-    return bool(places.min() >= 0 and (places[1:] < places[:-1]).any())
+    return not np.array_equal(of_a, of_b) and np.array_equal(np.sort(of_a), np.sort(of_b))
 
 
 def _names(x: object) -> tuple[object, ...]:
@@ -66,5 +68,8 @@ def _names(x: object) -> tuple[object, ...]:
 
 def _labels(x: Any, axis: int) -> Any:
     """Return the index of an axis, which is counted from the end, or None if it has none of pandas."""
-    index: Any = x.xindexes.get(x.dims[axis]) if len(_names(x)) >= -axis and hasattr(x, "xindexes") else None
-    return index.index if hasattr(getattr(index, "index", None), "get_indexer") else None
+    index = x.xindexes.get(x.dims[axis]) if len(_names(x)) >= -axis and hasattr(x, "xindexes") else None
+    try:
+        return None if index is None else index.to_pandas_index()
+    except TypeError:
+        return None

@@ -218,6 +218,7 @@ def test_values_may_have_other_labels_and_keys_any_order() -> None:
 
 
 TIMES = pd.date_range("2020", periods=3, tz="UTC")
+OVERLAPPING = pd.IntervalIndex.from_tuples([(0, 2), (1, 3), (2, 4)])
 
 
 @pytest.mark.parametrize(
@@ -229,13 +230,24 @@ TIMES = pd.date_range("2020", periods=3, tz="UTC")
         (pd.Index([1, 2, 3]), pd.Index([1, 2, 3], dtype="Int64")),
         (pd.Index([1, 1, 2]), pd.Index([1, 2, 2])),
         (pd.Index([1, 2, 3]), pd.Index(["1", "2", "3"])),
-        (pd.Index([{1}, {2}, {3}]), pd.Index([{2}, {3}, {4}])),
+        (pd.Index([{3}, {2}, {1}]), pd.Index([{2}, {3}, {4}])),
+        (OVERLAPPING, pd.IntervalIndex.from_tuples([(0, 2), (1, 4), (2, 4)])),
     ],
-    ids=["zones", "no zone", "later", "dtypes", "repeated", "texts", "unhashable"],
+    ids=["zones", "no zone", "later", "dtypes", "repeated", "texts", "unhashable", "intervals"],
 )
 def test_labels_that_are_not_reordered_are_accepted(of_keys: Any, of_values: Any) -> None:
     k, v = named("bhsd").assign_coords(s=of_keys), named("bhse").assign_coords(s=of_values)
     assert cqs.attention(named("bhtd"), k, v).all()
+    assert cqs.attention(named("bhtd"), k[..., ::-1, :], v[..., ::-1, :]).all()
+
+
+@pytest.mark.parametrize(
+    "labels", [TIMES, OVERLAPPING, [1, 1, 2], [1, 2, np.nan]], ids=["times", "intervals", "repeated", "NaN"]
+)
+def test_reordered_labels_of_any_kind_are_refused(labels: Any) -> None:
+    k, v = (named(axes).assign_coords(s=labels) for axes in ("bhsd", "bhse"))
+    with pytest.raises(ShapeError, match="`v` must have its labels in the order of `k`"):
+        cqs.attention(named("bhtd"), k, v[..., ::-1, :])
 
 
 def test_an_index_that_is_not_of_pandas_is_left_alone() -> None:
