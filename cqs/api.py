@@ -178,7 +178,7 @@ def attention(
         not supported. Arrays in memory must be NumPy arrays, or torch or JAX arrays on the CPU.
     progress : bool or callable, optional
         Whether to show a progress bar in the terminal, with rate and remaining time; or a function that is called with
-        (tasks done, total tasks).
+        (tasks done, total tasks). Other output is not redirected, so it may share a line with the bar.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`, from any thread: reads, kernel calls, merges, retries.
 
