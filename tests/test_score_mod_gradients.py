@@ -137,6 +137,18 @@ def test_gradients_need_no_recording_of_the_caller() -> None:
     torch.testing.assert_close(tuple(found), expected(MODS["cap"], q, k, v, dout), rtol=1e-9, atol=1e-11)
 
 
+def test_gradients_pass_through_a_function_inside_a_custom_operator() -> None:
+    """There, `enable_grad` alone records nothing."""
+    q, k, v, dout = tensors()
+    out, lse = cqs.attention(q, k, v, return_lse=True, score_mod=MODS["cap"])
+
+    @torch.library.custom_op("cqs_tests::gradients", mutates_args=(), schema="(Tensor dout) -> Tensor[]")
+    def gradients(dout: Any) -> Any:
+        return list(cqs.attention_backward(dout, q, k, v, out, lse, score_mod=MODS["cap"]))
+
+    torch.testing.assert_close(tuple(gradients(dout)), expected(MODS["cap"], q, k, v, dout), rtol=1e-9, atol=1e-11)
+
+
 def test_functions_that_autocast_would_change_are_the_same_in_both_passes() -> None:
     *given, _ = tensors(dtype=torch.float32)
     q, k, v = (x.requires_grad_() for x in given)

@@ -56,6 +56,6 @@ def with_gradients() -> AbstractContextManager[object]:
     """
     stack = ExitStack()
     if not torch.is_grad_enabled():
+        stack.enter_context(torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x))  # may raise
         stack.enter_context(torch.enable_grad())
-        stack.enter_context(torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x))
     return stack

@@ -1,13 +1,13 @@
 """Modes of PyTorch, JAX and AMX that apply to one thread, and that the threads which help it have to share."""
 
 import sys
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
 from typing import NamedTuple
 
 from cqs.backend.amx import MAY_USE_AMX, without_amx
 
-__all__ = ["Modes", "outside_inference"]
+__all__ = ["Modes"]
 
 
 class Modes(NamedTuple):
@@ -45,12 +45,3 @@ class Modes(NamedTuple):
         if own.may_use_amx and not self.may_use_amx:
             stack.enter_context(without_amx())
         return stack
-
-
-def outside_inference() -> AbstractContextManager[object]:
-    """Leave `torch.inference_mode` inside a `with` block, if the thread is in it.
-
-    Else nothing is entered: after Ctrl-C in its `__exit__`, PyTorch's guard sets the gradient mode once freed.
-    """
-    torch = import_module("torch")
-    return torch.inference_mode(False) if torch.is_inference_mode_enabled() else nullcontext()

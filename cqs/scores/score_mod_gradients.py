@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 
 from cqs.backend.arrays import is_tensor
-from cqs.backend.modes import outside_inference
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.functions.trials import pass_on_quit
@@ -132,7 +131,7 @@ def with_vjp(
     torch: Any = import_module("torch")
     # in place of a checkpoint's hooks; a result that is saved with its history would keep itself alive
     as_it_is = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
-    with outside_inference(), torch.enable_grad(), as_it_is:
+    with torch.inference_mode(False), torch.enable_grad(), as_it_is:  # the first also acts in custom operators
         input_scores, queries, keys = (as_tensor(x).detach().clone() for x in (scores, q_idx, k_idx))
         new = score_mod(input_scores.requires_grad_(), queries, keys)
     used = [x for x in _leaves_in_graph(new) if x is not input_scores]
@@ -142,7 +141,7 @@ def with_vjp(
     def differentiate(dnew: Array) -> tuple[Array, Terms]:
         if not new.requires_grad:
             return dnew * 0, []
-        with outside_inference():
+        with torch.inference_mode(False):
             of_new = as_tensor(dnew).to(new.dtype, copy=True)
             dscores, *of_used = torch.autograd.grad(new, [input_scores, *used], of_new, allow_unused=True)
         dscores = torch.zeros_like(input_scores) if dscores is None else dscores

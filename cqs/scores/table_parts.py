@@ -9,7 +9,6 @@ from importlib import import_module
 from math import prod
 from typing import Any, NamedTuple
 
-from cqs.backend.modes import outside_inference
 from cqs.types import Array
 
 __all__ = ["LEAST_TABLE", "Origin", "TableSum", "origin_of", "part_for"]
@@ -49,7 +48,7 @@ class TableSum:
 
     def summed(self) -> Array | None:
         """Return the sum; None if there is no term. It is sparse if all of them are."""
-        with outside_inference():  # so that any thread may write to the sum
+        with import_module("torch").inference_mode(False):  # so that any thread may write to the sum
             for origin, gradient in self._listed:
                 self._whole = self._with(origin.place, gradient)
         self._listed.clear()
