@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from cqs.autograd.lost_history import LostHistory, with_gradients
 from cqs.autograd.noticing import Noticing, Used
 from cqs.backend.arrays import is_dual, may_have_derivative, plain_arithmetic
+from cqs.backend.modes import hooks_of_saved_tensors
 from cqs.engines import Engine, LocalEngine
 from cqs.errors import OptionError
 from cqs.functions.calling import Calling
@@ -303,7 +304,7 @@ def _may_make_leaves() -> bool:
 
     Older versions of PyTorch do not tell.
     """
-    hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)(True)
+    hooks = hooks_of_saved_tensors(torch)
     is_own = hooks is not None and hooks[0] is torch.Tensor.detach
     return is_own and torch.is_grad_enabled() and not torch._C._are_functorch_transforms_active()
 

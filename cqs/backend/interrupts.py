@@ -12,6 +12,7 @@ import numpy as np
 
 from cqs.backend import blas
 from cqs.backend.amx import MAY_USE_AMX
+from cqs.backend.modes import hooks_of_saved_tensors
 
 __all__ = ["delayed_interrupts", "restoring_settings"]
 
@@ -51,18 +52,16 @@ def _of_autograd() -> tuple[bool, int, object] | None:
     """
     torch: Any = sys.modules.get("torch")
     try:
-        native = torch._C
-        hooks = getattr(native._autograd, "_top_saved_tensors_default_hooks", None)  # not in old versions
-        return native.is_grad_enabled(), native._len_torch_function_stack(), hooks and hooks(True)
+        return torch._C.is_grad_enabled(), torch._C._len_torch_function_stack(), hooks_of_saved_tensors(torch)
     except AttributeError:  # also while another thread is importing it
         return None
 
 
 def _restore_autograd(has_gradients: bool, n_modes: int, hooks: object) -> None:
     torch: Any = sys.modules["torch"]
-    while (now := _of_autograd()) is not None and now[1] > n_modes:
+    while torch._C._len_torch_function_stack() > n_modes:
         torch._C._pop_torch_function_stack()
-    while (now := _of_autograd()) is not None and now[2] not in (hooks, None):
+    while hooks_of_saved_tensors(torch) not in (hooks, None):
         torch._C._autograd._pop_saved_tensors_default_hooks()
     torch._C._set_grad_enabled(has_gradients)
 

@@ -3,11 +3,11 @@
 import sys
 from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cqs.backend.amx import MAY_USE_AMX, without_amx
 
-__all__ = ["Modes"]
+__all__ = ["Modes", "hooks_of_saved_tensors"]
 
 
 class Modes(NamedTuple):
@@ -45,3 +45,8 @@ class Modes(NamedTuple):
         if own.may_use_amx and not self.may_use_amx:
             stack.enter_context(without_amx())
         return stack
+
+
+def hooks_of_saved_tensors(torch: Any) -> tuple[object, object] | None:
+    """Return the hooks that pack and unpack this thread's saved tensors, if any. Older versions do not tell."""
+    return getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)(True)
