@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -19,6 +20,7 @@ from systems import needs_unix
 
 import cqs
 from cqs.backend import threads as pools
+from cqs.functions.trials import ignoring_warnings
 
 SCRIPT = """
 import signal, sys, threading
@@ -138,6 +140,16 @@ def test_an_interrupted_score_mod_leaves_autograd_as_it_was(kind: str) -> None:
 
     with ThreadPoolExecutor(1) as pool:
         assert next(n for n in count() if not pool.submit(attempt, n).result()) > 2
+
+
+def test_an_interrupt_leaves_no_warnings_ignored() -> None:
+    def ignore() -> None:
+        with ignoring_warnings():
+            pass
+
+    before, places = list(warnings.filters), ("ignoring_warnings", "suppress.__enter__")
+    assert next(n for n in count() if not is_interrupted(ignore, places, n, KeyboardInterrupt)) > 2
+    assert warnings.filters == before
 
 
 _IMPORTS = """
