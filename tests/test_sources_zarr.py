@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -306,3 +307,18 @@ def test_a_change_of_any_chunk_that_is_read_with_others_is_found(tmp_path: Path)
     os.utime(tmp_path / "x.zarr/c/0/0/1/0")  # as a write in place does
     with pytest.raises(SourceError, match="`v` changed while it was read"):
         source.read((0, 0), 0, 7)
+
+
+@pytest.mark.parametrize("dated", ["zarr.json", "c/0/0/0/0", "c/0/0/1", "**/*"])
+def test_dates_in_the_future_hide_no_change(tmp_path: Path, dated: str) -> None:
+    array = stored(tmp_path / "x.zarr", chunks=(1, 1, 5, 4))
+    for path in [tmp_path / "x.zarr", *(tmp_path / "x.zarr").rglob("*")]:
+        os.utime(path, ns=(10**18, 10**18))
+    for n, path in enumerate((tmp_path / "x.zarr").glob(dated)):
+        os.utime(path, (time.time() + 3600 + n,) * 2)
+    source = ZarrInput.of(array, "v")
+    np.testing.assert_array_equal(source.read(None, 0, 9), X[..., :9, :])
+    os.utime(tmp_path / "x.zarr/c/0/0/1/0")
+    for reader in (source, pickle.loads(pickle.dumps(source))):
+        with pytest.raises(SourceError, match="`v` changed while it was read"):
+            reader.read((0, 0), 0, 7)

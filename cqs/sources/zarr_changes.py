@@ -2,6 +2,7 @@
 
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +20,7 @@ class Before(NamedTuple):
     """An array before it is read."""
 
     newest_ns: int  # when a file or folder of it was last changed
+    future_ns: range  # the times of those that are dated in the future, as by an archive from another time zone
     n_chunks: int  # files that are named like chunks
     directory: Stamp | None  # unknown on another machine
     metadata: tuple[int, int] | None  # see `_times_of_metadata`
@@ -26,12 +28,19 @@ class Before(NamedTuple):
     @classmethod
     def of(cls, directory: Path) -> Self:
         """Look at all files of an array. O(number of files)."""
-        newest = n_chunks = 0
+        now, newest, future, n_chunks = time.time_ns(), 0, range(0), 0
         for folder, _, names in walk_array(directory):
-            of_files = max((mtime_of(os.path.join(folder, name)) for name in names), default=0)
-            newest = max(newest, mtime_of(folder), of_files)
+            for mtime in (mtime_of(folder), *(mtime_of(os.path.join(folder, name)) for name in names)):
+                if mtime <= now:
+                    newest = max(newest, mtime)
+                else:
+                    future = range(min(future.start or mtime, mtime), max(future.stop, mtime + 1))
             n_chunks += sum(1 for name in names if _CHUNK_NAME.fullmatch(name))
-        return cls(newest, n_chunks, stamp_of_folder(directory), _times_of_metadata(directory))
+        return cls(newest, future, n_chunks, stamp_of_folder(directory), _times_of_metadata(directory))
+
+    def is_new(self, mtime_ns: int) -> bool:
+        """Whether a file or folder with this time was changed since."""
+        return mtime_ns > self.newest_ns and mtime_ns not in self.future_ns
 
     def is_replaced(self, now: Stamp, directory: Path) -> bool:
         """Whether a directory is another one, which takes two of three signs: its inode, its time, and its metadata.

@@ -328,11 +328,11 @@ class ZarrInput(OnDisk):
             folder = file.parent
             while not folder.exists() and folder != directory:  # chunks that hold only the fill value have no file
                 folder = folder.parent
-            changed = mtime_of(file)
-            is_lost = not changed and self._has_lost_chunks(directory)
-            if not changed or folder != directory:  # where version 2 has files next to the attributes, these may be set
-                changed = max(changed, mtime_of(folder))
-            if is_lost or changed > self._before.newest_ns:
+            mtime = mtime_of(file)
+            is_lost = not mtime and self._has_lost_chunks(directory)
+            # where version 2 has files next to the attributes, these may be set
+            of_folder = 0 if mtime and folder == directory else mtime_of(folder)
+            if is_lost or self._before.is_new(mtime) or self._before.is_new(of_folder):
                 raise changed_error(f"`{self.name}`", f"{file} was written to or removed")
 
     def _has_lost_chunks(self, directory: Path) -> bool:
