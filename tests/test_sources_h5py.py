@@ -317,7 +317,7 @@ def test_an_executor_is_refused_datasets_in_a_loop_over_a_group(tmp_path: Path) 
     with h5py.File(tmp_path / "x.h5", "w") as file, ThreadPoolExecutor(1) as pool:
         file["x"] = X
         for x in file.values():
-            cqs.attention(X, X, x[...], engine=pool)
+            cqs.attention(X, X, x[...], mask=np.random.default_rng(0).random((X.shape[-2],) * 2) < 0.5, engine=pool)
             with pytest.raises(OptionError, match=r"h5py holds its lock.*`list\(file.items\(\)\)`"):
                 cqs.attention(X, X, x, engine=pool)
 
@@ -328,10 +328,12 @@ def test_functions_may_read_the_group_of_a_loop(tmp_path: Path) -> None:
         return score * factor[()]
 
     x = np.ones((4, 1024, 16), np.float32)
-    with h5py.File(tmp_path / "x.h5", "w") as file:
+    with h5py.File(tmp_path / "x.h5", "w") as file, ThreadPoolExecutor(1) as pool:
         factor = file.create_dataset("factor", data=np.float32(2))
         for _ in file.values():
             cqs.attention(x, x, x, score_mod=scaled, engine=LocalEngine(3))
+            with pytest.raises(OptionError, match="h5py holds its lock"):
+                cqs.attention(x, x, x, score_mod=scaled, engine=pool)
 
 
 def test_another_process_follows_a_soft_link_to_another_file(tmp_path: Path) -> None:

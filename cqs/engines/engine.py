@@ -204,10 +204,11 @@ class ExecutorEngine:
         After an error, tasks that have not begun are cancelled. Those of a `ThreadPoolExecutor` read the caller's own
         arrays, so they are also stopped, and waited for.
         """
-        refuse_other_threads(worker)
+        functions = _functions_of(worker)
+        refuse_other_threads(worker, has_functions=any(x is not None for x in functions))
         pending: deque[Future[list[_Outcome]]] = deque()
         emit, stop = worker.emit, _LocalEvent()
-        state = _this_process(), Modes.of_this_thread(), samples_of(_functions_of(worker))
+        state = _this_process(), Modes.of_this_thread(), samples_of(functions)
         # a listener cannot be sent to another process, but events can be returned with the result
         sent = worker if emit is None else replace(worker, emit=None, records=True)
 

@@ -56,9 +56,9 @@ def holds_hdf5_lock() -> bool:
     return getattr(getattr(sys.modules.get("h5py._objects"), "phil", None), "_is_owned", bool)()
 
 
-def refuse_other_threads(worker: object) -> None:
-    """Raise an `OptionError` if a worker has a dataset that other threads would wait for, or its pickling."""
-    if holds_hdf5_lock() and _has_dataset(worker):
+def refuse_other_threads(worker: object, has_functions: bool) -> None:
+    """Raise an `OptionError` if other threads, or pickling, may wait for a dataset of a worker or of its functions."""
+    if holds_hdf5_lock() and (has_functions or _has_dataset(worker)):
         rule, got = "not be an executor while h5py holds its lock", "a call in a loop of `items`, `values` or `visit`"
         raise OptionError.of("engine", rule, got, "collect the groups first, as in `list(file.items())`")
 
