@@ -6,6 +6,7 @@ import faulthandler
 import os
 import shutil
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,19 @@ def test_a_second_ctrl_c_does_not_wait() -> None:
     with pytest.raises(KeyboardInterrupt):
         press(steps := [])
     assert steps == [0, 1]
+
+
+@pytest.mark.usefixtures("ctrl_c_is_heard")
+def test_other_threads_do_not_write_the_handler_of_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would undo what the main thread has set since they read it."""
+
+    def sigaction(number: int, new: object, old: object) -> int:
+        assert new is None
+        return 0
+
+    monkeypatch.setattr("cqs.backend.interrupts._sigaction", lambda: sigaction)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(delayed_interrupts()(lambda: None)).result()
 
 
 @needs_unix
