@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ from cqs.backend import CudaDevice
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.errors import CQSError
 from cqs.events import DeviceBusy
+from cqs.kernels import cudnn_missing
 from cqs.trace import hidden_share
 
 WORKERS = (1, 7, 31, 133)
@@ -148,6 +150,7 @@ def describe_machine() -> dict[str, Any]:
         "driver": runtime.driverGetVersion(),
         "cuda": runtime.runtimeGetVersion(),
         "cupy": cupy.__version__,
+        "cudnn": cudnn_missing() or import_module("cudnn").backend_version(),  # without it, `gemm` is measured
         "torch": torch and torch.__version__,
         "torch_cudnn": torch and torch.backends.cudnn.version(),
         "cqs": cqs.__version__,
