@@ -4,6 +4,7 @@ import itertools
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -296,6 +297,17 @@ def test_an_old_library_is_refused(
     assert reason is not None
     assert words in reason
     assert "pip install" in reason
+
+
+@pytest.mark.usefixtures("fake_gpu")
+@pytest.mark.parametrize("majors", [[13], [12, 13]])
+def test_two_packages_of_cudnn_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, majors: list[int]) -> None:
+    """As beside PyTorch for another CUDA."""
+    fake_cudnn.install(monkeypatch, "1.32.0", 91002)
+    for major in majors:
+        (tmp_path / f"nvidia_cudnn_cu{major}-9.dist-info").mkdir()
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *(x for x in sys.path if "-packages" not in x)])
+    assert ("overwrite each other" in str(refusal(request()))) == (len(majors) == 2)
 
 
 def test_a_missing_library_is_refused(fake_gpu: Machine, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811

@@ -22,7 +22,7 @@ __all__ = ["DTYPES", "Layout", "Spec", "build_graph", "missing", "missing_librar
 
 DTYPES = {"float16": "HALF", "bfloat16": "BFLOAT16"}  # names in `cudnn.data_type`
 
-_INSTALL = "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as CuPy)"
+_PACKAGES = ("nvidia-cudnn-cu12", "nvidia-cudnn-cu13")  # whose files have the same paths
 _OLDEST_FRONTEND, _OLDEST_CUDNN = (1, 28), 91900  # the oldest versions that built every graph
 _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they build a graph
 _OLDEST_DEVICE = 80  # compute capability 8.0
@@ -84,7 +84,7 @@ def missing(device: int | None = None, widths: tuple[int, int] = (64, 64)) -> st
     if capability < _OLDEST_DEVICE:
         return f"needs a device of compute capability 8.0 or higher, not {capability / 10}; use another kernel"
     if capability in _BLACKWELL and (backend := _load().backend_version()) < _MENDED:
-        return f"cuDNN must be {_dotted(_MENDED)} or later on this device, not {_dotted(backend)}; {_INSTALL}"
+        return f"cuDNN must be {_dotted(_MENDED)} or later on this device, not {_dotted(backend)}; {_remedy()}"
     if capability in _BLACKWELL and widths[0] <= _NARROW < widths[1]:
         return f"may be wrong on this device for values wider than {_NARROW} and keys that are not; use another kernel"
     return None
@@ -104,13 +104,24 @@ def missing_libraries() -> str | None:
     except (ImportError, OSError, RuntimeError, AssertionError) as error:  # the last if two cuDNNs are found
         is_absent = isinstance(error, ModuleNotFoundError) and error.name == "cudnn"
         problem = "is not installed" if is_absent else f"cannot be loaded ({error})"
-        return f"nvidia-cudnn-frontend {problem}; {_INSTALL}"
+        return f"nvidia-cudnn-frontend {problem}; {_remedy()}"
     if frontend < _OLDEST_FRONTEND:
         oldest = ".".join(map(str, _OLDEST_FRONTEND))
-        return f"nvidia-cudnn-frontend must be {oldest} or later, not {cudnn.__version__}; {_INSTALL}"
+        return f"nvidia-cudnn-frontend must be {oldest} or later, not {cudnn.__version__}; {_remedy()}"
     if backend < _OLDEST_CUDNN:
-        return f"cuDNN must be {_dotted(_OLDEST_CUDNN)} or later, not {_dotted(backend)}; {_INSTALL}"
+        return f"cuDNN must be {_dotted(_OLDEST_CUDNN)} or later, not {_dotted(backend)}; {_remedy()}"
     return None
+
+
+def _remedy() -> str:
+    """Return how to get a cuDNN that works. Upgrading does not bring back files that another package overwrote."""
+    from importlib.metadata import distributions
+
+    if all(any(distributions(name=name)) for name in _PACKAGES):
+        cause = f"{' and '.join(_PACKAGES)} overwrite each other"
+        command = 'pip install "cqs-attention[cuda13]" "torch>=2.11"'
+        return f"{cause}: install CuPy and torch for the same CUDA in a new environment, as by {command}"
+    return "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as CuPy)"
 
 
 def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, shape: Shape) -> None:
