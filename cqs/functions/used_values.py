@@ -12,10 +12,11 @@ from typing import Any
 import numpy as np
 from array_api_compat import is_torch_array
 
-__all__ = ["identity_of", "uses_compiled"]
+__all__ = ["held_by", "identity_of", "reached_from", "uses_compiled"]
 
 _MOST_NESTED = 4
-_MOST_OBJECTS = 256  # that are searched for a compiled function, the nearest first
+_MOST_OBJECTS = 256  # that are looked into, the nearest first
+_CALLED = "__call__", "forward"  # methods that run if an object is called; the second for modules of PyTorch
 _COMPILED = "_torchdynamo_orig_callable"  # an attribute of what `torch.compile` returns
 _CONTAINERS = list, tuple, set, dict, OrderedDict
 _LEAVES = int, float, str, type(None), type, ModuleType, np.ndarray
@@ -23,19 +24,24 @@ _LEAVES = int, float, str, type(None), type, ModuleType, np.ndarray
 
 def uses_compiled(function: object) -> bool:
     """Whether a callable is known to be made by `torch.compile`, or to hold one that is."""
-    found = [function] if "torch._dynamo" in sys.modules else []
-    seen = set(map(id, found))
+    return "torch._dynamo" in sys.modules and any(_COMPILED in _attributes(x) for x, _ in reached_from(function))
+
+
+def reached_from(function: object) -> Iterator[tuple[object, list[object]]]:
+    """Yield a callable and the nearest objects that it leads to, each with what is `held_by` it."""
+    found, seen = [function], {id(function)}
     for x in found:  # which grows
-        attributes = _attributes(x)
-        if _COMPILED in attributes:
-            return True
-        parts = (*_parts_of(x), *attributes.values()) if len(found) < _MOST_OBJECTS else ()
-        for part in parts:
+        yield x, (parts := held_by(x))
+        for part in parts if len(found) < _MOST_OBJECTS else ():
             is_empty = type(part) in _CONTAINERS and not part  # like most attributes of a module of PyTorch
             if not (is_empty or id(part) in seen or issubclass(type(part), _LEAVES)):
                 found.append(part)
                 seen.add(id(part))
-    return False
+
+
+def held_by(x: object) -> list[object]:
+    """Return the attributes of an object, and its items, or what it uses if it is called."""
+    return [*_parts_of(x), *_attributes(x).values()]
 
 
 def _attributes(x: object) -> dict[str, object]:
@@ -46,7 +52,7 @@ def _attributes(x: object) -> dict[str, object]:
 
 
 def _parts_of(x: Any) -> Iterable[object]:
-    """Return the first items of a container, or what a function, method or `partial` uses."""
+    """Return the first items of a container, what a function, method or `partial` uses, or an object's own code."""
     kind = type(x)
     if kind in _CONTAINERS:
         return islice(x.values() if isinstance(x, dict) else x, _MOST_OBJECTS)
@@ -54,7 +60,9 @@ def _parts_of(x: Any) -> Iterable[object]:
         return x.__func__, x.__self__
     if kind is partial:
         return x.func, x.args, x.keywords
-    return (_used_by(x) or ()) if kind is FunctionType else ()
+    if kind is FunctionType:
+        return _used_by(x) or ()
+    return [method for name in _CALLED if isinstance(method := vars(kind).get(name), FunctionType)]
 
 
 def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tuple[Hashable, ...]:

@@ -12,13 +12,14 @@ import numpy as np
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.broadcasting import index_before_broadcast, part_of
 from cqs.errors import OptionError, ShapeError
+from cqs.functions.turns import Turns
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_alibi_of_tokens, add_diagonals
-from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart, turns_of
 from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
@@ -55,6 +56,8 @@ class Scores:
         Whether `score_mod` needs a call for each batch entry, and for each head. Otherwise they may share calls.
     is_by_pair : bool
         Whether `score_mod` is written for one pair, and called by `torch.vmap`.
+    turns : Turns or None
+        What lets only one thread at a time call a `score_mod` that stores values.
 
     References
     ----------
@@ -72,6 +75,7 @@ class Scores:
     uses_entry: bool = True
     uses_head: bool = True
     is_by_pair: bool = False
+    turns: Turns | None = None
 
     __reduce__ = reduce_compactly
 
@@ -131,7 +135,9 @@ class Scores:
         captured = CapturedSums(leaves) if leaves else None
         heads = (*problem.batch, problem.n_heads)
         is_apart = (True, True) if score_mod is None else tells_apart(score_mod, like, problem)
-        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, is_by_pair(score_mod))
+        turns = None if score_mod is None else turns_of(score_mod, like, problem)
+        by_pair = is_by_pair(score_mod)
+        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, by_pair, turns)
 
     @classmethod
     @lru_cache(maxsize=16)
@@ -171,7 +177,8 @@ class Scores:
         if score_mod is not None:
             *batch, h = index
             b = int(np.ravel_multi_index(batch, self.heads[:-1])) if batch else 0
-            score_mod = partial(of_head, score_mod, b, h)
+            call = of_head if self.turns is None else partial(self.turns.call, of_head)
+            score_mod = partial(call, score_mod, b, h)
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 

@@ -18,6 +18,7 @@ from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_quit
+from cqs.functions.turns import Turns, turns_for
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -37,6 +38,7 @@ __all__ = [
     "made_up",
     "of_head",
     "tells_apart",
+    "turns_of",
 ]
 
 # (scores, batch entry, query head, queries, keys) -> scores
@@ -142,6 +144,16 @@ def tells_apart(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> 
         if np.allclose(first, second, rtol=1e-5, atol=1e-6, equal_nan=True):
             return uses
     return True, True
+
+
+def turns_of(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> Turns | None:
+    """Return `Turns` if only one thread at a time may call a checked function."""
+
+    def ask(b: int, h: int, q_idx: Any, k_idx: Any) -> Array:
+        return of_head(score_mod, b, h, *made_up(like, problem, q_idx, k_idx))
+
+    sizes = prod(problem.batch), problem.n_heads, problem.n_queries, problem.n_keys
+    return None if is_empty(problem) else turns_for(_as_given(score_mod), ask, sizes)
 
 
 def _uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:
