@@ -332,7 +332,7 @@ def test_functions_may_read_the_group_of_a_loop(tmp_path: Path) -> None:
         factor = file.create_dataset("factor", data=np.float32(2))
         for _ in file.values():
             cqs.attention(x, x, x, score_mod=scaled, engine=LocalEngine(3))
-            with pytest.raises(OptionError, match="h5py holds its lock"):
+            with pytest.raises(OptionError, match=r"h5py holds its lock.*`score_mod`"):
                 cqs.attention(x, x, x, score_mod=scaled, engine=pool)
 
 

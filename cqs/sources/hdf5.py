@@ -60,6 +60,7 @@ def refuse_other_threads(worker: object, has_functions: bool) -> None:
     """Raise an `OptionError` if other threads, or pickling, may wait for a dataset of a worker or of its functions."""
     if holds_hdf5_lock() and (has_functions or _has_dataset(worker)):
         rule, got = "not be an executor while h5py holds its lock", "a call in a loop of `items`, `values` or `visit`"
+        got += ", with a `score_mod` or mask that may read the file" if has_functions else ""
         raise OptionError.of("engine", rule, got, "collect the groups first, as in `list(file.items())`")
 
 
