@@ -308,6 +308,9 @@ def test_two_packages_of_cudnn_are_named(monkeypatch: pytest.MonkeyPatch, tmp_pa
         (tmp_path / f"nvidia_cudnn_cu{major}-9.dist-info").mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(x for x in sys.path if "-packages" not in x)])
     assert ("overwrite each other" in str(refusal(request()))) == (len(majors) == 2)
+    monkeypatch.setitem(sys.modules, "cudnn", None)
+    cudnn_graphs.missing_libraries.cache_clear()
+    assert "is not installed; pip install -U nvidia-cudnn-frontend" in str(refusal(request()))
 
 
 def test_a_missing_library_is_refused(fake_gpu: Machine, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811

@@ -22,6 +22,7 @@ __all__ = ["DTYPES", "Layout", "Spec", "build_graph", "missing", "missing_librar
 
 DTYPES = {"float16": "HALF", "bfloat16": "BFLOAT16"}  # names in `cudnn.data_type`
 
+_INSTALL = "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as CuPy)"
 _PACKAGES = ("nvidia-cudnn-cu12", "nvidia-cudnn-cu13")  # whose files have the same paths
 _OLDEST_FRONTEND, _OLDEST_CUDNN = (1, 28), 91900  # the oldest versions that built every graph
 _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they build a graph
@@ -104,7 +105,7 @@ def missing_libraries() -> str | None:
     except (ImportError, OSError, RuntimeError, AssertionError) as error:  # the last if two cuDNNs are found
         is_absent = isinstance(error, ModuleNotFoundError) and error.name == "cudnn"
         problem = "is not installed" if is_absent else f"cannot be loaded ({error})"
-        return f"nvidia-cudnn-frontend {problem}; {_remedy()}"
+        return f"nvidia-cudnn-frontend {problem}; {_INSTALL if is_absent else _remedy()}"
     if frontend < _OLDEST_FRONTEND:
         oldest = ".".join(map(str, _OLDEST_FRONTEND))
         return f"nvidia-cudnn-frontend must be {oldest} or later, not {cudnn.__version__}; {_remedy()}"
@@ -121,7 +122,7 @@ def _remedy() -> str:
         cause = f"{' and '.join(_PACKAGES)} overwrite each other"
         command = 'pip install "cqs-attention[cuda13]" "torch>=2.11"'
         return f"{cause}: install CuPy and torch for the same CUDA in a new environment, as by {command}"
-    return "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as CuPy)"
+    return _INSTALL
 
 
 def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, shape: Shape) -> None:
