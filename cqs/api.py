@@ -128,8 +128,8 @@ def attention(
         pairs. If it does not use `b`, or `h`, a block may have the rows of several entries, or heads. These two are of
         type int. The others are arrays `(n, m)`, `(n, 1)` and `(m,)` of the inputs' library, or of CuPy with
         `backend="cupy"`. A function that needs torch tensors gets them, if necessary for `b` and `h` too. If it uses
-        tensors that require gradients, call `cqs.autograd.attention`. Several threads call it at once, so it must not
-        write into arrays that calls share. Scores are changed in the order scale, softcap, bias, score_mod, mask.
+        tensors that require gradients, call `cqs.autograd.attention`. Several threads call it at once, so it should
+        store nothing. Scores are changed in the order scale, softcap, bias, score_mod, mask.
     sink_logits : array, optional
         Attention-sink logits as in GPT-OSS, which broadcast to `(*B, H)`: each adds one score without a value to the
         softmax of every query of its head. They are included in `lse`.

@@ -31,6 +31,7 @@ from cqs.scores import ALiBi
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out what `bind` tries: some pairs alone, and more to see which library a function is written for."""
     monkeypatch.setattr("cqs.masks.arbitrary.checked_calling", lambda *arguments, **_: arguments[-1])
+    monkeypatch.setattr("cqs.masks.arbitrary.guard_for", lambda *_: None)
     for library in "torch", "jax":
         monkeypatch.delitem(sys.modules, library, raising=False)
 

@@ -1,16 +1,18 @@
 """What a caller's function uses: values of its closure, defaults and globals, and what those functions use in turn."""
 
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 from array_api_compat import is_torch_array
+
+from cqs.functions.trials import pass_on_quit
 
 __all__ = ["held_by", "identity_of", "reached_from", "uses_compiled"]
 
@@ -18,7 +20,7 @@ _MOST_NESTED = 4
 _MOST_OBJECTS = 256  # that are looked into, the nearest first
 _CALLED = "__call__", "forward"  # methods that run if an object is called; the second for modules of PyTorch
 _COMPILED = "_torchdynamo_orig_callable"  # an attribute of what `torch.compile` returns
-_CONTAINERS = list, tuple, set, dict, OrderedDict
+_CONTAINERS = list, tuple, set, dict, OrderedDict, defaultdict
 _LEAVES = int, float, str, type(None), type, ModuleType, np.ndarray
 
 
@@ -32,7 +34,9 @@ def reached_from(function: object) -> Iterator[tuple[object, list[object]]]:
     found, seen = [function], {id(function)}
     for x in found:  # which grows
         yield x, (parts := held_by(x))
-        for part in parts if len(found) < _MOST_OBJECTS else ():
+        for part in parts:
+            if len(found) == _MOST_OBJECTS:
+                break
             is_empty = type(part) in _CONTAINERS and not part  # like most attributes of a module of PyTorch
             if not (is_empty or id(part) in seen or issubclass(type(part), _LEAVES)):
                 found.append(part)
@@ -40,22 +44,30 @@ def reached_from(function: object) -> Iterator[tuple[object, list[object]]]:
 
 
 def held_by(x: object) -> list[object]:
-    """Return the attributes of an object, and its items, or what it uses if it is called."""
-    return [*_parts_of(x), *_attributes(x).values()]
+    """Return the first items and attributes of an object, and what it uses if it is called.
+
+    Left out are the numbers of arrays, and what belongs to a class, except its own methods that a call runs.
+    """
+    return [*islice(_parts_of(x), _MOST_OBJECTS), *islice(_attributes(x).values(), _MOST_OBJECTS)]
 
 
 def _attributes(x: object) -> dict[str, object]:
-    """Return `vars(x)`, if any, without running the code of objects that make up attributes."""
-    with suppress(AttributeError):
-        return dict(object.__getattribute__(x, "__dict__"))
-    return {}
+    """Return `vars(x)`, or else the slots of its class, without asking an object that makes up attributes."""
+    kind, found = type(x), dict[str, object]()
+    for name in ["__dict__"] if kind.__dictoffset__ else vars(kind).get("__slots__", ()):
+        try:
+            value = object.__getattribute__(x, name)
+            found |= value if name == "__dict__" else {name: value}
+        except Exception as error:  # of an empty slot, or of a proxy whose `__dict__` is a property
+            pass_on_quit(error)
+    return found
 
 
 def _parts_of(x: Any) -> Iterable[object]:
-    """Return the first items of a container, what a function, method or `partial` uses, or an object's own code."""
+    """Return the length and items of a container, what a function, method or `partial` uses, or an object's code."""
     kind = type(x)
     if kind in _CONTAINERS:
-        return islice(x.values() if isinstance(x, dict) else x, _MOST_OBJECTS)
+        return chain([len(x)], x.values() if isinstance(x, dict) else x)
     if kind is MethodType:
         return x.__func__, x.__self__
     if kind is partial:
@@ -69,6 +81,7 @@ def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tupl
     """Return the code of a function, and the plain values, arrays and such functions that it uses; else ()."""
     if not isinstance(function, FunctionType) or depth == 0 or vars(function) or (used := _used_by(function)) is None:
         return ()
+    used = [x for some in used for x in ((len(some), *some) if type(some) is tuple else (some,))]
     parts = [_part_of_identity(x, depth - 1) for x in used if not isinstance(x, ModuleType)]
     modules = (vars(x) for x in used if isinstance(x, ModuleType))  # which may be edited and reloaded
     helpers = (code for module in modules for code in _codes_named(function, module, depth - 1))
@@ -84,14 +97,14 @@ def _codes_named(function: FunctionType, variables: dict[str, Any], depth: int) 
 
 
 def _used_by(function: FunctionType) -> list[Any] | None:
-    """Return the values that a function uses, with length and items for a tuple; None if a variable has none yet."""
+    """Return the values that a function uses; None if a variable has none yet."""
     try:
         used = [cell.cell_contents for cell in function.__closure__ or ()]
     except ValueError:
         return None
     used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     used += [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
-    return [x for some in used for x in ((len(some), *some) if type(some) is tuple else (some,))]
+    return used
 
 
 def _part_of_identity(x: Any, depth: int) -> tuple[Hashable, ...]:

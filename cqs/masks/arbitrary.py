@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
@@ -16,7 +17,7 @@ from cqs.errors import OptionError, ShapeError
 from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes
-from cqs.functions.turns import Turns, turns_for
+from cqs.functions.storing import Guard, guard_for
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
 from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
@@ -177,7 +178,7 @@ class Predicate(PerHeadMask):
         and `not`, and the answer for a pair must not depend on other pairs. If PyTorch is imported and the function
         needs tensors, `q_idx` and `k_idx` are tensors; and also `b` and `h`, if it needs that. `q_idx` and
         `k_idx` are on a GPU if the function combines them with tensors that are there. Several threads call it at
-        once, so it must not write into arrays that calls share.
+        once, so it should store nothing.
 
     Notes
     -----
@@ -204,7 +205,7 @@ class Predicate(PerHeadMask):
     function: Callable[..., Any]
     _calling: Calling = field(default=Calling.ARRAYS, kw_only=True, repr=False)
     _device: Any = field(default=None, kw_only=True, repr=False)  # of the token numbers, if that is a GPU
-    _turns: Turns | None = field(default=None, kw_only=True, repr=False, compare=False)
+    _guard: Guard | None = field(default=None, kw_only=True, repr=False, compare=False)
     _is_bound: bool = field(default=False, kw_only=True, repr=False)
 
     __reduce__ = reduce_compactly
@@ -227,7 +228,7 @@ class Predicate(PerHeadMask):
             return self._rule
         *batch, h = index
         b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
-        return _Rule(self.function, b, h, self._calling, self._device, self._turns)
+        return _Rule(self.function, b, h, self._calling, self._device, self._guard)
 
     @refusing_sharded("mask")
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
@@ -254,19 +255,19 @@ class Predicate(PerHeadMask):
         def answers(calling: Calling, b: int, h: int, q_idx: Integers, k_idx: Integers) -> Booleans:
             return _Rule(self.function, b, h, calling, device).visible(q_idx, k_idx)
 
-        turns = None
+        guard = None
         if math.prod((*heads, n_queries, n_keys)) > 0:
             sizes = math.prod(lead[:-1]), lead[-1], n_queries, n_keys
             calling = checked_calling(
                 "mask", self.function, answers, sizes, calling, returns_tensors="torch.bool" in dtypes
             )
-            turns = turns_for(self.function, partial(answers, calling), sizes)
+            guard = guard_for(self.function, partial(answers, calling), sizes)
         full = () if math.prod(lead) == 1 else lead
-        return replace(self, _full=full, _calling=calling, _device=device, _turns=turns, _is_bound=True)
+        return replace(self, _full=full, _calling=calling, _device=device, _guard=guard, _is_bound=True)
 
     @property
     def _rule(self) -> "_Rule":
-        return _Rule(self.function, 0, 0, self._calling, self._device, self._turns)
+        return _Rule(self.function, 0, 0, self._calling, self._device, self._guard)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, if it is the same for all batch entries and heads; otherwise ask the mask `at` one."""
@@ -286,14 +287,14 @@ class _Rule(EvaluatedMask):
     h: int
     calling: Calling
     device: Any
-    turns: Turns | None = field(default=None, compare=False)
+    guard: Guard | None = field(default=None, compare=False)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Call the function, and check the dtype and shape of its result."""
         with of_arrays("mask", "be a function of (b, h, q_idx, k_idx)"):
             arguments = self.b, self.h, *_copies((q_idx, k_idx), self.device)  # which the function may change
-            answer = self.calling.answer if self.turns is None else partial(self.turns.call, self.calling.answer)
-            seen = unmasked_answer("mask", answer(self.function, arguments), "False")
+            with nullcontext() if self.guard is None else self.guard.lock:
+                seen = unmasked_answer("mask", self.calling.answer(self.function, arguments), "False")
             seen = np.asarray(seen.cpu() if getattr(seen, "is_cuda", False) else seen)
         shape = np.broadcast_shapes(q_idx.shape, k_idx.shape)
         if seen.dtype != bool:

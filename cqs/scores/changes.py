@@ -10,16 +10,17 @@ from typing import Any, Self
 import numpy as np
 
 from cqs.backend.arrays import is_cupy, is_numpy
+from cqs.backend.threads import raise_if_stopped
 from cqs.broadcasting import index_before_broadcast, part_of
 from cqs.errors import OptionError, ShapeError
-from cqs.functions.turns import Turns
+from cqs.functions.storing import Guard
 from cqs.masks.entries import check_broadcast, entry, shape_of
 from cqs.pickling import reduce_compactly
 from cqs.problem import AttentionProblem
 from cqs.schedule.stacks import DistinctHeads, Stack
 from cqs.scores.biases import ALiBi, Relative, check_bias, lead_of, numbers_of, with_numbers
 from cqs.scores.by_distance import add_alibi, add_alibi_of_tokens, add_diagonals
-from cqs.scores.score_mod import ScoreMod, checked_score_mod, is_by_pair, leaves_of, of_head, tells_apart, turns_of
+from cqs.scores.score_mod import ScoreMod, checked_score_mod, guard_of, is_by_pair, leaves_of, of_head, tells_apart
 from cqs.scores.score_mod_gradients import CapturedSums, with_vjp
 from cqs.types import Array, Namespace
 
@@ -56,7 +57,7 @@ class Scores:
         Whether `score_mod` needs a call for each batch entry, and for each head. Otherwise they may share calls.
     is_by_pair : bool
         Whether `score_mod` is written for one pair, and called by `torch.vmap`.
-    turns : Turns or None
+    guard : Guard or None
         What lets only one thread at a time call a `score_mod` that stores values.
 
     References
@@ -75,7 +76,7 @@ class Scores:
     uses_entry: bool = True
     uses_head: bool = True
     is_by_pair: bool = False
-    turns: Turns | None = None
+    guard: Guard | None = None
 
     __reduce__ = reduce_compactly
 
@@ -135,9 +136,9 @@ class Scores:
         captured = CapturedSums(leaves) if leaves else None
         heads = (*problem.batch, problem.n_heads)
         is_apart = (True, True) if score_mod is None else tells_apart(score_mod, like, problem)
-        turns = None if score_mod is None else turns_of(score_mod, like, problem)
+        guard = None if score_mod is None else guard_of(score_mod, like, problem)
         by_pair = is_by_pair(score_mod)
-        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, by_pair, turns)
+        return cls(softcap, bias, score_mod, heads, problem.n_queries, captured, *is_apart, by_pair, guard)
 
     @classmethod
     @lru_cache(maxsize=16)
@@ -177,7 +178,7 @@ class Scores:
         if score_mod is not None:
             *batch, h = index
             b = int(np.ravel_multi_index(batch, self.heads[:-1])) if batch else 0
-            call = of_head if self.turns is None else partial(self.turns.call, of_head)
+            call = of_head if self.guard is None else partial(_in_turn, self.guard)
             score_mod = partial(call, score_mod, b, h)
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
@@ -273,6 +274,12 @@ class Scores:
             columns = slice(keys.start, keys.stop) if S > 1 else slice(None)
             block = xp.asarray(self.bias[..., rows, columns], device=scores.device)
             scores += xp.astype(xp.reshape(block, block.shape[-scores.ndim :]), scores.dtype, copy=False)
+
+
+def _in_turn(guard: Guard, *arguments: Any) -> Array:
+    with guard.lock:
+        raise_if_stopped()  # or Ctrl-C would wait for the turns of all threads
+        return of_head(*arguments)
 
 
 def _are_small(queries: Sequence[range], keys: Sequence[range]) -> bool:

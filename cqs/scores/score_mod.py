@@ -17,8 +17,8 @@ from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
+from cqs.functions.storing import Guard, guard_for
 from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_quit
-from cqs.functions.turns import Turns, turns_for
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -31,6 +31,7 @@ __all__ = [
     "ScoreMod",
     "Watched",
     "checked_score_mod",
+    "guard_of",
     "is_by_pair",
     "is_empty",
     "leaves_of",
@@ -38,7 +39,6 @@ __all__ = [
     "made_up",
     "of_head",
     "tells_apart",
-    "turns_of",
 ]
 
 # (scores, batch entry, query head, queries, keys) -> scores
@@ -146,14 +146,14 @@ def tells_apart(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> 
     return True, True
 
 
-def turns_of(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> Turns | None:
-    """Return `Turns` if only one thread at a time may call a checked function."""
+def guard_of(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> Guard | None:
+    """Return a `Guard` if only one thread at a time may call a checked function."""
 
     def ask(b: int, h: int, q_idx: Any, k_idx: Any) -> Array:
         return of_head(score_mod, b, h, *made_up(like, problem, q_idx, k_idx))
 
     sizes = prod(problem.batch), problem.n_heads, problem.n_queries, problem.n_keys
-    return None if is_empty(problem) else turns_for(_as_given(score_mod), ask, sizes)
+    return None if is_empty(problem) else guard_for(_as_given(score_mod), ask, sizes)
 
 
 def _uses_entry_and_head(score_mod: Any) -> tuple[bool, bool]:

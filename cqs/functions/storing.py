@@ -1,8 +1,8 @@
-"""Whether a caller's function stores values while it runs, so that threads have to take turns calling it."""
+"""Whether a caller's function stores values while it runs, so that only one thread at a time may call it."""
 
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -11,58 +11,52 @@ from cqs.functions.used_values import held_by, reached_from, uses_compiled
 from cqs.locks import new_lock
 from cqs.types import Integers
 
-__all__ = ["Turns", "turns_for"]
-
-Result = TypeVar("Result")
+__all__ = ["Guard", "guard_for"]
 
 _SWAPS = "functional_call"  # of PyTorch, which puts other parameters into a module, and then the old ones again
 _PLAIN = int, float, str
 
 
-class Turns:
-    """Lets one thread at a time call a function. A copy in another process has a lock of its own."""
+class Guard:
+    """The `lock` that is held while a function runs. A copy in another process has one of its own."""
 
     def __init__(self) -> None:
-        self._lock = new_lock()
-
-    def call(self, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Call a function when no other thread does."""
-        with self._lock:
-            return function(*arguments)
+        self.lock = new_lock()
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return type(self), ()
 
 
-def turns_for(
+def guard_for(
     function: Callable[..., Any],
     ask: Callable[[int, int, Integers, Integers], object],
     sizes: tuple[int, int, int, int],
-) -> Turns | None:
-    """Return `Turns` if a function stores a value in each call, as by `self.bias = ...`. Another thread could use it.
+) -> Guard | None:
+    """Return a `Guard` if a function is seen to store a value in each call, which another thread could then use.
 
-    What is stored only once is a cache, and needs none. Writes into arrays are not noticed.
+    What is stored only once is a cache, and needs none. Not all is seen: see `held_by`.
 
     Parameters
     ----------
     function : callable
         The function that the caller gave.
     ask : function
-        Function of (b, h, queries, keys) that calls it: for the first pair, the last, and the first again.
+        Function of (b, h, queries, keys) that calls it: for the first pair, the last few, and the first again.
     sizes : tuple of int
         Numbers of batch entries, heads, queries and keys, each at least 1.
     """
 
-    def ask_about(b: int, h: int, query: int, key: int) -> None:
+    def ask_about_last(n_entries: int, n_heads: int, *n_tokens: int) -> None:
+        queries, keys = (np.arange(max(n - 2, 0), n, dtype=np.int64) for n in n_tokens)
         with ignoring_errors(), ignoring_warnings(), np.errstate(all="ignore"):
-            ask(b, h, np.full((1, 1), query, np.int64), np.full(1, key, np.int64))
+            ask(n_entries - 1, n_heads - 1, queries[:, None], keys)
 
-    ask_about(0, 0, 0, 0)
-    if not uses_compiled(function):  # which would be compiled again for another head
-        ask_about(*(n - 1 for n in sizes))
+    ask_about_last(1, 1, 1, 1)
+    if not uses_compiled(function):  # which would be compiled again
+        ask_about_last(*sizes)
     before = list(reached_from(function))
-    ask_about(0, 0, 0, 0)
-    return Turns() if any(_swaps(x) or not _are_same(held, held_by(x)) for x, held in before) else None
+    ask_about_last(1, 1, 1, 1)
+    return Guard() if any(_swaps(x) or not _are_same(held, held_by(x)) for x, held in before) else None
 
 
 def _swaps(x: object) -> bool:

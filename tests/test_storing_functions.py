@@ -1,7 +1,9 @@
 """Threads take turns for a function that stores values while it runs, and for no other."""
 
 import pickle
+import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -12,7 +14,9 @@ import numpy as np
 import pytest
 
 import cqs
+from cqs.backend.threads import Stopped, stopped_by
 from cqs.engines import LocalEngine
+from cqs.functions.used_values import reached_from
 from cqs.masks import Predicate
 from cqs.problem import AttentionProblem
 from cqs.scores import Scores
@@ -41,6 +45,11 @@ class InAttribute:
         return self.distances
 
 
+class InSlot:
+    __slots__ = "distances", "unused"
+    __call__ = InAttribute.__call__
+
+
 class InGlobal:
     def __call__(self, h: int, i: Any, j: Any) -> Any:
         global latest
@@ -66,7 +75,7 @@ def in_item() -> Distances:
         let_another_thread_store()
         return layer.logs["distances"]
 
-    layer = SimpleNamespace(logs={})
+    layer = SimpleNamespace(logs=defaultdict(list))
     return distances
 
 
@@ -81,6 +90,18 @@ def for_latest_head() -> Distances:
     return distances
 
 
+def for_latest_shape() -> Distances:
+    def distances(h: int, i: Any, j: Any) -> Any:
+        if own.buffer.shape != (i.size, j.size):
+            own.buffer = np.empty((i.size, j.size), np.int64)
+        own.buffer[...] = plain(h, i, j)
+        let_another_thread_store()
+        return own.buffer
+
+    own = SimpleNamespace(buffer=np.empty(0))
+    return distances
+
+
 def options_of(name: str, distances: Distances) -> dict[str, Any]:
     if name == "mask":
         return {"mask": Predicate(lambda b, h, i, j: distances(h, i, j) % 7 < 3)}
@@ -88,7 +109,9 @@ def options_of(name: str, distances: Distances) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["mask", "score_mod"])
-@pytest.mark.parametrize("storing", [InAttribute, InGlobal, in_closure, in_item, for_latest_head])
+@pytest.mark.parametrize(
+    "storing", [InAttribute, InSlot, InGlobal, in_closure, in_item, for_latest_head, for_latest_shape]
+)
 def test_no_thread_uses_what_another_has_stored(name: str, storing: Callable[[], Distances]) -> None:
     with ThreadPoolExecutor(3) as pool:
         for engine in (LocalEngine(3), pool):
@@ -100,11 +123,30 @@ def test_caches_need_no_turns() -> None:
     def cached(score: Any, b: int, h: int, i: Any, j: Any) -> Any:
         if h not in tables:
             tables[h] = np.arange(600) / (h + 1)
-        own.size = score.size + 1000  # an equal number, but another object
+        own.length = 1000 + len(X)  # an equal number, but another object
         return score + tables[h][j] * slope(h)
 
     tables, own, slope = dict[int, Any](), SimpleNamespace(), cache(lambda h: 2.0**-h)
-    assert Scores.of(PROBLEM, X, score_mod=cached).turns is None
+    assert Scores.of(PROBLEM, X, score_mod=cached).guard is None
+
+
+def test_a_thread_whose_work_was_cancelled_does_not_take_its_turn() -> None:
+    scores, stop = Scores.of(PROBLEM, X, **options_of("score_mod", InAttribute())).at((0,)), threading.Event()
+    stop.set()
+    with stopped_by(stop), pytest.raises(Stopped):
+        scores.apply(np, np.zeros((2, 2)), [range(2)], [range(2)])
+
+
+def test_the_search_is_short_and_passes_over_proxies() -> None:
+    class Proxy:
+        @property
+        def __dict__(self) -> Any:
+            raise RuntimeError("outside of a request")
+
+    proxy, pairs = Proxy(), tuple((n, n) for n in range(10_000))
+    found = list(reached_from(lambda: (proxy, pairs)))
+    assert any(x is proxy for x, _ in found)
+    assert len(found) + sum(len(held) for _, held in found) < 2000
 
 
 def storing_rule(b: int, h: int, i: Any, j: Any, distances: Distances = InAttribute()) -> Any:  # noqa: B008
@@ -117,7 +159,7 @@ def test_a_mask_that_takes_turns_is_still_a_value() -> None:
     assert mask == again == sent
     assert hash(mask) == hash(sent)
     assert mask.at((1,)) == sent.at((1,))
-    assert sent._turns is not None
+    assert sent._guard is not None
 
 
 @pytest.mark.parametrize("is_trained", [False, True])
