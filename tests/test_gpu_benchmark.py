@@ -42,7 +42,7 @@ def test_it_runs_to_its_end(benchmark: ModuleType, tmp_path: Path, capsys: pytes
     found = run(benchmark, tmp_path, "--shortest", "16", "--longest", "64")
     printed = capsys.readouterr().out
     assert found["machine"]["gpu"] == "cuda:0 Fake GPU"
-    assert found["machine"]["cudnn"]
+    assert found["machine"]["cudnn"] == sys.modules["cudnn"].backend_version()
     assert found["left_out"] == []
     assert {row["part"] for row in found["rows"]} == {"resident", "host", "float"}
     own = [row for row in found["rows"] if row["name"].startswith("cqs")]

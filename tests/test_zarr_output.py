@@ -91,12 +91,14 @@ def test_other_threads_do_not_write_the_handler_of_ctrl_c(monkeypatch: pytest.Mo
     """They would undo what the main thread has set since they read it."""
 
     def sigaction(number: int, new: object, old: object) -> int:
-        assert new is None
+        written.append(new)
         return 0
 
+    written: list[object] = []
     monkeypatch.setattr("cqs.backend.interrupts._sigaction", lambda: sigaction)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(delayed_interrupts()(lambda: None)).result()
+    assert written == [None]  # it was only read
 
 
 @needs_unix
