@@ -163,14 +163,18 @@ def _fill_panel(panel, queries, shifts, batch, head, first_row, factor, rows):
 
 
 @inlined
-def _add_next_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept):
+def _add_next_keys(
+    chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept, is_first
+):
     """Add keys from `key` of run `p` on. Return their number, where the next are, and whether AMX cannot do it."""
     if HAS_AMX_TILES and block.pieces > 0:
         joined, p, key, are_small = join_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags)
         round_small_to_zero()
         add_keys_by_amx(block, joined, change, room.weighing, room.between, room.noted, room.words, factor, is_kept)
         return joined.n, p, key, are_small
-    n, p, key = add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept)
+    n, p, key = add_keys(
+        chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept, is_first
+    )
     return n, p, key, False
 
 
@@ -195,8 +199,9 @@ def _attend_item(
     while p < end_run:
         round_as_before(rounding)  # subnormal keys matter if queries are large
         n, p, key, are_small = _add_next_keys(
-            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, limited, factor, is_kept
-        )
+            chunks, batch, kv_head, runs, p, key, end_run, most_keys, block, room, flags, limited, factor, is_kept,
+            begins and n_keys == 0,
+        )  # fmt: skip
         is_small |= are_small
         n_recent, n_keys = n_recent + n, n_keys + n
         if n_recent >= FOLD_KEYS:

@@ -9,9 +9,9 @@ from .dots import is_of_few
 from .exact_products import product_minus
 from .functions import log_of_lifted, two_sum
 from .micro_panels import locate_lane
-from .number import ITEM, LIMITS, REAL, ROUNDED, as_real
+from .number import ITEM, LIMITS, OWN_KIND, REAL, ROUNDED, as_real
 from .panels import PANEL_TYPE
-from .reading import ROW, read, transpose_all, write
+from .reading import ROW, address_of, copy_row, read, transpose_all, write
 from .vectors import LANES, VECTOR_BYTES, all_less, any_less, larger, load, rounded_product, spread, store, where_less
 
 __all__ = ["are_finite", "are_valid", "write_rows"]
@@ -94,10 +94,11 @@ def _is_query_nan(panel, j):
 @register_jitable
 def _write_lanes(panel, numbers, head, first_row, target):
     """Write a number of each lane to its head and row of an array."""
-    r, i = divmod(panel.lane, panel.n_rows)
-    for j in range(panel.n_lanes):
-        target[head + r, first_row + i] = read(numbers + j * ITEM, _ZERO)
-        r, i = (r, i + 1) if i + 1 < panel.n_rows else (r + 1, 0)
+    j, (r, i) = 0, divmod(panel.lane, panel.n_rows)
+    while j < panel.n_lanes:
+        n, place = min(panel.n_rows - i, panel.n_lanes - j), ((head + r) * target.shape[1] + first_row + i) * ITEM
+        copy_row(numbers + j * ITEM, ITEM, OWN_KIND, n, _ONE, address_of(target) + place, n)
+        j, r, i = j + n, r + 1, 0
 
 
 @linked(int64(PANEL_TYPE, boolean, int64, int64, int64, REAL, REAL[:, :, ::1], REAL[:, ::1], REAL[:, ::1]))

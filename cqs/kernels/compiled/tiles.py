@@ -254,7 +254,7 @@ def rescale(panel, factors, grew, is_kept):
 
 
 @inlined
-def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
+def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept, is_first):
     """Add the keys of one tile to the sums of a panel, and prefetch the next."""
     seen = seen_by_lanes(keys, panel.n_rows, panel.lane, panel.n_lanes, room.between)
     key, n = seen_part(seen, keys.first, keys.first + keys.n)
@@ -274,10 +274,11 @@ def _add_tile(panel, keys, k_ahead, v_ahead, change, room, factor, is_kept):
         score_tile(k, keys.k_row, n, panel.queries, n_vectors, panel.depth, panel.part, tile, k_ahead, room.rows)
         if change.is_made:
             change_scores(change, tile, n, tokens_of(keys, key), panel.tokens, panel.n_rows, lane, n_lanes, room.noted)
-        hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
+        if hides_any(key, n, keys, seen):
+            hide(tile, key, n, keys, seen, panel.n_rows, lane, n_lanes, room.between)
         hide_by_array(tile, shown, n_lanes)
         grew = weigh(tile, n, n_vectors, factor, panel.tops, totals, factors)
-    if grew != 0:
+    if grew != 0 and not is_first:
         rescale(panel, factors, grew, is_kept)
     v_row, row, n_wide = keys.v_row, panel.width * ITEM, panel.width // LANES
     multiply_ahead(tile, of_lane, of_key, v, v_row, panel.sums, row, n_lanes, n_wide, n, True, keys.v_type, v_ahead)
@@ -305,9 +306,11 @@ def _access_of(block, rows, are_keys):
     return IN_PLACE if gains_little and rows.kind == OWN_KIND and is_contiguous(rows) else COPIED
 
 
-@register_jitable
+@register_jitable(forceinline=True)
 def is_skipped(change, block, key_token, n_keys):
     """Return whether an array, or a low bias, hides all of these keys from a block."""
+    if change.mask == 0 and np.isnan(change.low):  # saves calls with dozens of arguments
+        return False
     return array_hides_all(change, block, key_token, n_keys) or bias_hides_all(change, block, key_token, n_keys)
 
 
@@ -339,11 +342,11 @@ def next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, values,
 
 
 @inlined
-def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept):
+def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, flags, change, factor, is_kept, is_first):
     """Add the keys of one tile, from number `key` of run `p` on, to the sums of all panels of a block.
 
     Return their number, and the run and key to continue with. See `attend` for the arguments, and for the buffers in
-    `room`. The runs of the block end before number `end`.
+    `room`. The runs of the block end before number `end`. If the tile `is_first`, sums are 0, and are not rescaled.
     """
     keys, after = next_tile(chunks, batch, head, runs, p, key, most_keys, block, room, room.values, flags, change)
     next_p, next_key = (p, after) if after < runs[p, 2] else (p + 1, 0)
@@ -353,5 +356,5 @@ def add_keys(chunks, batch, head, runs, p, key, end, most_keys, block, room, fla
         if i == n_panels - 1 and next_p < end and after - key <= 2 * keys.n:  # else most would not be read
             next_k, next_v = tile_at(chunks, batch, head, runs, next_p, next_key, most_keys)
             k_ahead, v_ahead = span_of(next_k), span_of(next_v)
-        _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept)
+        _add_tile(panel_of(block, i), keys, k_ahead, v_ahead, change, room, factor, is_kept, is_first)
     return after - key if keys.n == 0 else keys.n, next_p, next_key
