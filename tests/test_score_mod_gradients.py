@@ -119,6 +119,30 @@ def test_functions_that_cannot_be_differentiated_are_refused() -> None:
         cqs.attention_backward(*arrays, np.zeros((H, T)), score_mod=lambda s, b, h, i, j: np.tanh(s))
 
 
+@pytest.mark.parametrize("flag", ["scores", "table", "product", "mode"])
+@pytest.mark.parametrize("n_queries", [1, T])
+def test_a_function_that_answers_otherwise_while_gradients_are_recorded_is_refused(flag: str, n_queries: int) -> None:
+    """The forward pass records nothing, so its output would be that of another function than the gradients."""
+    (q, k, v, _), table = tensors(), TABLE.clone().requires_grad_(flag in ("table", "product"))
+
+    def score_mod(s: Any, b: Any, h: Any, i: Any, j: Any) -> Any:
+        bias, watched = table[i, j], {"scores": s, "table": table * 1, "product": s * table[i, j]}.get(flag)
+        return s + bias if (torch.is_grad_enabled() if watched is None else watched.requires_grad) else s
+
+    with pytest.raises(OptionError, match=r"same answers in both passes.*`requires_grad`"):
+        attention(q[:, :n_queries].requires_grad_(), k, v, score_mod=score_mod)
+
+
+def test_a_function_may_compute_the_same_in_another_way_while_gradients_are_recorded() -> None:
+    def score_mod(s: Any, b: Any, h: Any, i: Any, j: Any) -> Any:
+        return torch.where(i + j == 1, -torch.inf, s.tanh() if s.requires_grad else 2 * (2 * s).sigmoid() - 1)
+
+    *qkv, dout = tensors()
+    given = [x.requires_grad_() for x in qkv]
+    found = torch.autograd.grad(attention(*given, score_mod=score_mod), given, dout)
+    torch.testing.assert_close(found, expected(score_mod, *given, dout))
+
+
 def test_alibi_as_a_function_gives_the_gradients_of_the_bias() -> None:
     q, k, v, dout = tensors()
     slopes = torch.tensor(ALiBi.standard(H).slopes, dtype=torch.float64)

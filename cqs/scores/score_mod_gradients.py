@@ -11,7 +11,7 @@ import numpy as np
 from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import ignoring_errors, pass_on_quit
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.scores.table_parts import Origin, TableSum, origin_of
@@ -23,15 +23,20 @@ Terms = list[tuple[Origin, Array]]  # gradients of tensors that a function captu
 VJP = Callable[[Array], tuple[Array, Terms]]  # gradient of the new scores -> that of the scores, and terms
 
 _STRIP = 16  # rows
+_ROUNDING = 2.0**-5  # by which the answers of the passes may differ; a function may compute in 16 bits
 
 
 def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> None:
-    """Refuse a function of `checked_score_mod`, called with tensors, that PyTorch cannot differentiate."""
+    """Refuse a function of `checked_score_mod`, called with tensors, that PyTorch cannot differentiate.
+
+    Also refuse it if it clearly answers otherwise for the first pairs while gradients are recorded.
+    """
     if is_empty(problem):
         return
+    of_first_head = partial(of_head, score_mod, 0, 0)
     try:
-        scores, q_idx, k_idx = _sample(score_mod, like, problem)
-        _, vjp = with_vjp(partial(of_head, score_mod, 0, 0), scores, q_idx, k_idx, leaves_of(score_mod))
+        (scores, q_idx, k_idx), unrecorded = _sample(of_first_head, like, problem)
+        recorded, vjp = with_vjp(of_first_head, scores, q_idx, k_idx, leaves_of(score_mod))
         vjp(scores)
     except CQSError:
         raise
@@ -42,17 +47,24 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
         if "in-place" in got or "inplace" in got:
             remedy = "change no tensor in place: write `score = score * 2`, not `score *= 2`"
         raise OptionError.of("score_mod", rule, got, remedy) from error
+    recorded = as_tensor(recorded)
+    if not as_tensor(unrecorded).to(recorded.dtype).allclose(recorded, _ROUNDING, _ROUNDING, equal_nan=True):
+        rule, got = "give the same answers in both passes", "other answers while gradients are recorded"
+        remedy = "read `requires_grad` and `torch.is_grad_enabled()` before the call, and draw random numbers there"
+        raise OptionError.of("score_mod", rule, got, remedy)
 
 
-def _sample(score_mod: ScoreMod, like: Array, problem: AttentionProblem) -> tuple[Array, Array, Array]:
-    """Return `made_up` scores of several pairs, if the function is defined there. NumPy takes one token for an int."""
+def _sample(
+    score_mod: Callable[..., Array], like: Array, problem: AttentionProblem
+) -> tuple[tuple[Array, Array, Array], Array]:
+    """Return `made_up` arguments, and the answer of a function, which may have changed its own.
+
+    They are of several pairs if it is defined there, since NumPy takes one token for an int.
+    """
     tokens = np.arange(2)[: problem.n_queries, None], np.arange(2)[: problem.n_keys]
-    try:
-        of_head(score_mod, 0, 0, *made_up(like, problem, *tokens))
-    except Exception as error:
-        pass_on_quit(error)
-        return made_up(like, problem)
-    return made_up(like, problem, *tokens)
+    with ignoring_errors():
+        return made_up(like, problem, *tokens), score_mod(*made_up(like, problem, *tokens))
+    return made_up(like, problem), score_mod(*made_up(like, problem))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
