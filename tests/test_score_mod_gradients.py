@@ -129,7 +129,7 @@ def test_a_function_that_answers_otherwise_while_gradients_are_recorded_is_refus
         bias, watched = table[i, j], {"scores": s, "table": table * 1, "product": s * table[i, j]}.get(flag)
         return s + bias if (torch.is_grad_enabled() if watched is None else watched.requires_grad) else s
 
-    with pytest.raises(OptionError, match=r"same answers in both passes.*`requires_grad`"):
+    with pytest.raises(OptionError, match=r"same answers in both passes, got .* and .* while .*`requires_grad`"):
         attention(q[:, :n_queries].requires_grad_(), k, v, score_mod=score_mod)
 
 
@@ -141,6 +141,35 @@ def test_a_function_may_compute_the_same_in_another_way_while_gradients_are_reco
     given = [x.requires_grad_() for x in qkv]
     found = torch.autograd.grad(attention(*given, score_mod=score_mod), given, dout)
     torch.testing.assert_close(found, expected(score_mod, *given, dout))
+
+
+def test_the_backward_pass_of_a_function_may_overwrite_its_answer() -> None:
+    class Tanh(torch.autograd.Function):
+        @staticmethod
+        def forward(context: Any, x: Any) -> Any:
+            context.save_for_backward(y := x.tanh())
+            return y
+
+        @staticmethod
+        def backward(context: Any, dy: Any) -> Any:
+            return context.saved_tensors[0].square_().neg_().add_(1).mul_(dy)
+
+    *qkv, dout = tensors()
+    given = [x.requires_grad_() for x in qkv]
+    found = torch.autograd.grad(attention(*given, score_mod=lambda s, *_: Tanh.apply(s)), given, dout)
+    torch.testing.assert_close(found, expected(lambda s, *_: s.tanh(), *given, dout))
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_a_function_may_answer_in_bfloat16_as_the_layers_of_a_model_do(dtype: Any) -> None:
+    *qkv, dout = tensors(dtype=dtype)
+    given = [x.requires_grad_() for x in (*qkv, torch.tensor(0.5, dtype=torch.bfloat16))]
+
+    def results(answer: Any) -> list[Any]:
+        out = attention(*qkv, score_mod=lambda s, *_: (s.bfloat16() * given[-1]).tanh().to(answer))
+        return [out, *torch.autograd.grad(out, given, dout)]
+
+    torch.testing.assert_close(results(torch.bfloat16), results(torch.float32), rtol=0, atol=0)
 
 
 def test_alibi_as_a_function_gives_the_gradients_of_the_bias() -> None:

@@ -214,7 +214,7 @@ def prepared(
     Raises
     ------
     OptionError
-        If it is refused by `checked_score_mod`, is random, or cannot be differentiated although something is trained.
+        If it is refused by `checked_score_mod`, is random, or fails `check_differentiable` while something is trained.
         Also if it captures tensors that require gradients, and the engine sends tasks to other processes.
     """
     is_called = callable(score_mod) and not is_empty(problem)

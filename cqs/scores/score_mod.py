@@ -281,6 +281,8 @@ def of_head(score_mod: ScoreMod, b: int, h: int, scores: Array, q_idx: Array, k_
     new = on_host(new) if is_of_jax(new) else new  # JAX functions accept NumPy arrays and return JAX arrays
     if is_tensor(new) and isinstance(scores, np.ndarray):  # as do operators of tensors
         new = like_scores(new, scores)
+    if is_tensor(new) and is_tensor(scores) and dtype_name(new) == "bfloat16":  # which checks in NumPy cannot read
+        new = new.to(scores.dtype)
     if isinstance(scores, np.ndarray) and hasattr(new, "to_numpy"):  # pandas, Polars, xarray
         new = new.to_numpy()
     new = unmasked_answer("score_mod", new, "-np.inf")

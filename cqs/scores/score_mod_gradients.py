@@ -37,6 +37,7 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
     try:
         (scores, q_idx, k_idx), unrecorded = _sample(of_first_head, like, problem)
         recorded, vjp = with_vjp(of_first_head, scores, q_idx, k_idx, leaves_of(score_mod))
+        _check_same(as_tensor(unrecorded), as_tensor(recorded))  # first, since `vjp` may overwrite its answer
         vjp(scores)
     except CQSError:
         raise
@@ -47,17 +48,22 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
         if "in-place" in got or "inplace" in got:
             remedy = "change no tensor in place: write `score = score * 2`, not `score *= 2`"
         raise OptionError.of("score_mod", rule, got, remedy) from error
-    recorded = as_tensor(recorded)
-    if not as_tensor(unrecorded).to(recorded.dtype).allclose(recorded, _ROUNDING, _ROUNDING, equal_nan=True):
-        rule, got = "give the same answers in both passes", "other answers while gradients are recorded"
+
+
+def _check_same(unrecorded: Array, recorded: Array) -> None:
+    """Refuse a function whose answers in the two passes, as tensors, differ by more than rounding."""
+    differs = ~unrecorded.to(recorded.dtype).isclose(recorded, rtol=_ROUNDING, atol=_ROUNDING, equal_nan=True)
+    if differs.any():
+        first, second = (float(x[differs][0]) for x in (unrecorded, recorded))
+        got = f"{first:.3g}, and {second:.3g} while gradients are recorded"
         remedy = "read `requires_grad` and `torch.is_grad_enabled()` before the call, and draw random numbers there"
-        raise OptionError.of("score_mod", rule, got, remedy)
+        raise OptionError.of("score_mod", "give the same answers in both passes", got, remedy)
 
 
 def _sample(
     score_mod: Callable[..., Array], like: Array, problem: AttentionProblem
 ) -> tuple[tuple[Array, Array, Array], Array]:
-    """Return `made_up` arguments, and the answer of a function, which may have changed its own.
+    """Return `made_up` arguments, and a function's answer. It gets a copy, since it may write to them.
 
     They are of several pairs if it is defined there, since NumPy takes one token for an int.
     """
