@@ -133,7 +133,7 @@ def test_other_names_and_dtypes_are_refused(cli: Run, tmp_path: Path) -> None:
     assert_refused(cli("verify few.safetensors"), "hold the arrays q, k, v and out, got o, q")
     save(tmp_path / "whole.safetensors", arrays | {"k": np.zeros(3, np.int8)})
     assert_refused(cli("verify whole.safetensors"), "`k` must have one of the types", "I8")
-    assert_refused(cli("run few.safetensors few.safetensors few.safetensors -o x.npy"), "give it alone")
+    assert_refused(cli("run few.safetensors few.safetensors few.safetensors -o x.npy"), "all of them, alone")
 
 
 def test_gradients_that_follow_from_a_wrong_forward_pass_fail(cli: Run, tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_tokens_first_refuses_what_it_cannot_swap_and_leaves_nothing(cli: Run, t
     arrays = dumped(np.float32, tokens_first=True)
     save(tmp_path / "x.npz", arrays | {"out": arrays["out"].reshape(2, 150, 16)})
     assert_refused(cli("verify x.npz --tokens-first"), "4 axes", "(2, 150, 16)")
-    assert_refused(cli("run x.npz --tokens-first -o out.zarr"), "end in .npy")
+    assert_refused(cli("run x.npz --tokens-first -o out.zarr"), "end in .npy with --tokens-first")
     assert cli("run x.npz --tokens-first --job j --tasks 0")[0] == 0
     save(tmp_path / "y.npz", arrays | {"q": arrays["k"]})
     assert_refused(cli("run y.npz --tokens-first --job j -o out.npy"), "another `q`")
@@ -277,5 +277,6 @@ def test_queries_that_are_aligned_with_the_last_keys_get_hints(cli: Run) -> None
     np.savez("x.npz", q=q, k=k, v=k, out=out, lse=np.where(lse == -np.inf, np.inf, lse))
     assert "the offset is -50" in cli("verify x.npz --causal --json")[2]
     assert "some kernels write +inf" in cli("verify x.npz --causal --offset -50 --json")[2]
-    assert "the offset is -50" in cli("run x.npz -o a.npy --causal")[2]
+    for options in ("--causal", "--window 9", "--window 9 --causal --sinks 2"):
+        assert "the offset is -50" in cli(f"run x.npz -o a.npy --force {options}")[2]
     assert "offset" not in cli("run x.npz -o b.npy --causal --offset 0")[2]

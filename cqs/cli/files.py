@@ -220,7 +220,8 @@ def _refuse_pickles(path: str) -> None:
 def _refuse_archive(path: str) -> None:
     if _is_archive(path):
         _refuse_pickles(path)
-        raise OptionError.of(path, "be a .npy file", "an archive", "give it alone, or its arrays as .npy files")
+        remedy = "save each array as a .npy file, or give one archive with all of them, alone"
+        raise OptionError.of(path, "be a .npy file", "an archive", remedy)
 
 
 def _is_archive(path: str) -> bool:

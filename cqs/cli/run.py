@@ -182,6 +182,8 @@ def _options(args: Arguments, inputs: tuple[FileInput, ...]) -> dict[str, Any]:
 
 
 def _targets(args: Arguments) -> dict[str, Path]:
+    if args.tokens_first and args.out is not None and Path(args.out).suffix == ".zarr":
+        raise OptionError.of("-o", "end in .npy with --tokens-first", args.out, "only such a file can have that layout")
     kinds = {"out": (".npy",) if args.tokens_first else (".npy", ".zarr"), "lse": (".npy",), "trace": (".json",)}
     input_paths = [*args.files, *filter(None, (args.mask, args.bias, args.documents, args.sink_logits))]
     job = None if args.job is None else Path(args.job)

@@ -4,7 +4,8 @@ from math import isclose, log
 
 import numpy as np
 
-from cqs.masks import Causal
+from cqs.masks import Causal, Mask, SlidingWindow
+from cqs.masks.algebra import operands_of
 from cqs.oracle.judging import Judgement
 from cqs.problem import AttentionProblem
 from cqs.types import Floats
@@ -25,11 +26,16 @@ def hints_of_axes(problem: AttentionProblem) -> list[str]:
 
 
 def hints_of_alignment(problem: AttentionProblem) -> list[str]:
-    """Return a hint if a causal mask begins at the top left, where other libraries may align the bottom right."""
+    """Return a hint if a causal mask or window begins at the top left; other libraries may align the bottom right."""
     offset = problem.n_keys - problem.n_queries
-    if offset == 0 or not isinstance(problem.mask, Causal) or problem.mask.offset != 0:
+    if offset == 0 or not _begins_at_top_left(problem.mask):
         return []
-    return [f"query 0 sees only key 0: to align the last ones, as FlashAttention does, the offset is {offset}"]
+    return [f"query 0 is aligned with key 0: to align the last ones, as FlashAttention does, the offset is {offset}"]
+
+
+def _begins_at_top_left(mask: Mask) -> bool:
+    is_band = isinstance(mask, Causal | SlidingWindow) and mask.offset == 0
+    return is_band or any(map(_begins_at_top_left, operands_of(mask)))
 
 
 def hints_of_out(problem: AttentionProblem, some_rows: Floats, judgement: Judgement) -> list[str]:
