@@ -156,7 +156,8 @@ def attention_backward(
         tasks, data read from files, and blocks of scores. Workers, heads per task, block size and threads are chosen to
         fit.
     mask, is_causal, scale, softcap, bias
-        As for `cqs.attention`. For the gradient of sink logits, see `cqs.backward.sink_logits_backward`.
+        Those of the forward pass. Others give wrong gradients without an error. For the gradient of sink logits, see
+        `cqs.backward.sink_logits_backward`.
     score_mod : function, optional
         As for `cqs.attention`, but always called with tensors of PyTorch, which differentiates it. Array code computes
         its gradients, block by block.
