@@ -169,6 +169,7 @@ def _options(target: Target, scores: Scores | None, logits: Array | None, return
         output=target.kind, output_dtype=target.dtype, keeps_lse=bool(return_lse), keeps_results=job is not None,
         changes_scores=scores is not None, has_sink_logits=logits is not None,
         only_caps_and_biases=scores is not None and scores.score_mod is None,
+        score_options=() if scores is None else scores.options,
     )  # fmt: skip
 
 

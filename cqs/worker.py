@@ -116,6 +116,9 @@ class Worker:
         """
         if not isinstance(plan, Plan):
             raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "make one by `cqs.plan(q, k, v)`")
+        if scores is not None and (planned := plan.setting.score_options) not in ((), scores.options):
+            rule, got = f"have {' and '.join(planned)}, as planned", " and ".join(scores.options)
+            raise OptionError.of("scores", rule, got, "give the same options to `Scores.of` and to `cqs.plan`")
         kernel = KERNELS[plan.setting.kernel]
         if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
             arrays = {name: like_of(getattr(source, name)) for name in "qkv"}

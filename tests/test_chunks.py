@@ -152,6 +152,15 @@ def test_a_budget_that_chunks_exceed_says_so() -> None:
         cqs.plan(Q, da.from_array(K, chunks=-1), V, memory="8 MiB")
 
 
+def test_a_budget_of_a_second_pass_that_chunks_exceed_says_so() -> None:
+    k, into = da.from_array(K, chunks=-1), list(np.empty((3, *Q.shape), np.float32))
+    remedy = r"raise it.*; or use smaller chunks: reading and writing one takes 9\.0 MiB"
+    with pytest.raises(BudgetError, match=remedy):
+        cqs.attention_map(Q, k, LSE, rows=1, columns=1, memory="8 MiB")
+    with pytest.raises(BudgetError, match=remedy):
+        cqs.attention_backward(OUT, Q, k, V, OUT, LSE, into=into, memory="8 MiB")
+
+
 def test_blocks_that_suit_the_queries_do_not_cut_the_chunks_of_keys_and_values() -> None:
     q, k = (zarr.create_array({}, shape=(64, 8, 256, 64), dtype="f4", chunks=(*n, 256, 64)) for n in ((16, 1), (1, 8)))
     plan = cqs.plan(q, k, k, memory="32 MiB", out=np.empty(q.shape, "f4"))

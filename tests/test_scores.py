@@ -13,7 +13,7 @@ from test_masks import masks
 import cqs
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate
-from cqs.scores import ALiBi, Relative
+from cqs.scores import ALiBi, Relative, Scores
 from cqs.testing import assert_exact
 
 
@@ -252,3 +252,20 @@ def test_a_predicate_is_refused_as_score_mod() -> None:
     x = np.ones((2, 30, 8))
     with pytest.raises(OptionError, match=r"`score_mod` must return scores, got booleans; .*`mask=Predicate"):
         cqs.attention(x, x, x, score_mod=lambda score, b, h, q_idx, k_idx: q_idx >= k_idx)
+
+
+@pytest.mark.parametrize("names", [["softcap"], ["bias"], ["softcap", "bias", "score_mod"]], ids=str)
+def test_a_worker_refuses_other_score_options_than_those_of_its_plan(names: list[str]) -> None:
+    (q, k, v), options = example(), {"softcap": 2.0, "bias": ALiBi.standard(4), "score_mod": nearer}
+    plan = cqs.Plan.from_json(cqs.plan(q, k, v, softcap=2.0, bias=options["bias"]).to_json())
+    scores = Scores.of(plan.problem, q, **{name: options[name] for name in names})
+    with pytest.raises(OptionError, match=f"`scores` must have softcap and bias, as planned, got {names[0]}"):
+        cqs.Worker.of(plan, cqs.ArraySource(q, k, v), scores)
+
+
+def test_the_tiler_says_how_to_give_sink_logits_to_a_batch() -> None:
+    (q, k, v), logits = example((2, 4, 90, 8)), np.ones(4, np.float32)
+    plan = cqs.plan(q, k, v, sink_logits=logits)
+    with pytest.raises(ShapeError, match=r"as in `np\.broadcast_to\(logits\[\.\.\., None\], \(2, 4, 1\)\)`"):
+        cqs.Tiler(plan, np.empty_like(q), logits)
+    cqs.Tiler(plan, np.empty_like(q), np.broadcast_to(logits[..., None], (2, 4, 1)))

@@ -374,10 +374,7 @@ def too_small(
     remedies = ["raise it"]
     if workers is not None:
         remedies.append("leave `workers` out to let cqs choose")
-    if 2 * setting.read_bytes > least_bytes:
-        remedies.append(f"use smaller chunks: reading and writing one takes {format_bytes(setting.read_bytes)}")
-    if 2 * setting.cached_bytes > least_bytes:
-        remedies.append(f"open files with a smaller `rdcc_nbytes`: HDF5 keeps {format_bytes(setting.cached_bytes)}")
+    remedies += setting.remedies_for_chunks(least_bytes)
     is_output_large = 16 * least.footprint.output > least_bytes  # else to leave it out would hardly help
     if setting.output == "new" and not setting.devices and is_output_large:
         remedies.append("give `cqs.attention` an array or a file as `out=`, which does not count")

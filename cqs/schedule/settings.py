@@ -8,6 +8,7 @@ from cqs.checks import whole_number
 from cqs.machine import available_cpus
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.task import HeadBlock
+from cqs.units import format_bytes
 
 __all__ = [
     "ARRAY_BLOCK_BYTES", "BLOCK_BYTES", "DEVICE_BLOCK_BYTES", "PLAIN_BLOCK_BYTES", "RUN_RESULTS", "STACK_NUMBERS",
@@ -124,6 +125,8 @@ class Setting:
         Whether all results are loaded from there, so that no memory is counted for inputs and kernels.
     changes_scores : bool
         Whether scores are modified (softcap, bias, `score_mod`), which needs temporary blocks of scores.
+    score_options : tuple of str
+        Names of those three that were given, which `Worker.of` compares with its own. Empty if they are not known.
     only_caps_and_biases : bool
         Whether there are changes, and no `score_mod` is among them. The compiled kernel needs no blocks for those.
     differentiates_scores : bool
@@ -162,6 +165,7 @@ class Setting:
     keeps_results: bool = False
     only_merges: bool = False
     changes_scores: bool = False
+    score_options: tuple[str, ...] = ()
     only_caps_and_biases: bool = False
     differentiates_scores: bool = False
     has_sink_logits: bool = False
@@ -178,6 +182,7 @@ class Setting:
 
     def __post_init__(self) -> None:
         for name in (
+            "score_options",
             "query_chunk",
             "key_chunk",
             "out_chunk",
@@ -189,7 +194,7 @@ class Setting:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as JSON values. Those of rare cases are left out unless they are set."""
-        rare = "swept_bytes", "swept_chunk", "only_merges"
+        rare = "swept_bytes", "swept_chunk", "only_merges", "score_options"
         return {name: x for name, x in asdict(self).items() if x or name not in rare}
 
     @classmethod
@@ -204,14 +209,23 @@ class Setting:
         if least < 1 or setting.output_dtype not in (None, *DTYPES):
             raise ValueError("the numbers of threads and tasks, or the dtype of the output")
         are_sizes = all(type(n) is int and n > 0 for chunk in (*setting.chunks, setting.swept_chunk) for n in chunk)
-        if not are_sizes or not all(isinstance(x, str) for x in setting.devices):
-            raise ValueError("the chunks or the devices")
+        if not are_sizes or not all(isinstance(x, str) for x in (*setting.devices, *setting.score_options)):
+            raise ValueError("the chunks, the devices or the options of scores")
         return setting
 
     @property
     def chunks(self) -> list[tuple[int, ...]]:
         """Shapes of the chunks of inputs and output, of those that have any."""
         return [chunk for chunk in (self.query_chunk, self.key_chunk, self.out_chunk) if chunk]
+
+    def remedies_for_chunks(self, least_bytes: int) -> list[str]:
+        """Return what to do if the chunks of files take most of the least budget of a call."""
+        remedies = []
+        if 2 * self.read_bytes > least_bytes:
+            remedies.append(f"use smaller chunks: reading and writing one takes {format_bytes(self.read_bytes)}")
+        if 2 * self.cached_bytes > least_bytes:
+            remedies.append(f"open files with a smaller `rdcc_nbytes`: HDF5 keeps {format_bytes(self.cached_bytes)}")
+        return remedies
 
     @property
     def is_one_by_one(self) -> bool:

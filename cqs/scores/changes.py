@@ -147,6 +147,11 @@ class Scores:
         return cls(softcap)
 
     @property
+    def options(self) -> tuple[str, ...]:
+        """Names of the options that were given."""
+        return tuple(name for name in ("softcap", "bias", "score_mod") if getattr(self, name) is not None)
+
+    @property
     def is_only_cap(self) -> bool:
         """Whether nothing but a cap changes the scores, so that their heads and positions do not matter."""
         return self.bias is None and self.score_mod is None

@@ -104,7 +104,8 @@ def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
         return best
     least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
-    raise BudgetError.of("memory", rule, format_bytes(memory), least.remedy).needing(least_bytes)
+    remedy = "; or ".join([least.remedy, *least.setting.remedies_for_chunks(least_bytes)])
+    raise BudgetError.of("memory", rule, format_bytes(memory), remedy).needing(least_bytes)
 
 
 def plan_without_budget(
