@@ -81,7 +81,7 @@ def test_a_source_may_return_keys_and_values_as_a_plain_tuple() -> None:
 def test_a_worker_refuses_a_bias_for_more_keys(bias: object) -> None:
     scores, few = Scores.of(cqs.plan(X, X, X).problem, X, bias=bias), X[..., :60, :]
     with pytest.raises(ShapeError, match=r"`bias` must .*(100, 60|159 numbers)"):
-        cqs.Worker.of(cqs.plan(X, few, few, softcap=9), cqs.ArraySource(X, few, few), scores)
+        cqs.Worker.of(cqs.plan(X, few, few, bias=cqs.scores.ALiBi.standard(2)), cqs.ArraySource(X, few, few), scores)
 
 
 def test_a_worker_refuses_the_scores_of_another_problem() -> None:
