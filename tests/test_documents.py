@@ -162,16 +162,6 @@ def test_distances_are_refused_if_only_the_last_causal_document_has_a_cache() ->
         assert Documents(lengths, key_lengths, is_causal=True).is_aligned
 
 
-@pytest.mark.parametrize("is_causal", [False, True])
-@pytest.mark.parametrize("lengths", [[0, 0, 1], [0, 10, 30], [5, 40, 30]], ids=str)
-def test_the_last_tokens_of_packed_documents_may_have_a_bias_by_distance(lengths: list[int], is_causal: bool) -> None:
-    (q, k, v), n, slopes = np.random.default_rng(0).standard_normal((3, 2, 90, 4)), sum(lengths), (0.5, 0.1)
-    whole = cqs.attention(q, k, v, mask=Documents([20, 40, 30], is_causal=is_causal), bias=ALiBi(slopes))
-    mask = Documents(lengths, [20, 40, 30], is_causal=is_causal)
-    last = cqs.attention(q[:, -n:], k, v, mask=mask, bias=ALiBi(slopes, 90 - n))
-    np.testing.assert_allclose(last, whole[:, -n:], rtol=0, atol=1e-13)
-
-
 def test_segments_may_be_on_a_gpu_as_lengths_may() -> None:
     class OnGPU:
         def __array__(self, dtype: Any = None, copy: Any = None) -> Any:

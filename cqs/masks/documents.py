@@ -147,14 +147,12 @@ class Documents(Deferrable):
 
     @property
     def is_aligned(self) -> bool:
-        """Whether the documents of each batch entry end on one diagonal. Unless causal, they may also begin on one."""
+        """Whether each document begins at the same position among queries and keys, and all have one diagonal."""
         for _, queries, keys in self._entries():
-            if queries == keys:
-                continue
-            documents = zip(queries, keys, queries.ends, keys.ends, strict=True)
-            diagonals = [(k_end - s - q_end + t, k_end - q_end) for t, s, q_end, k_end in documents if t and s]
-            at_starts, at_ends = ({pair[n] for pair in diagonals} for n in (0, 1))
-            if len(at_ends) > 1 and (self.is_causal or len(at_starts) > 1):
+            if queries[:-1] != keys[:-1]:
+                return False
+            # a causal document is aligned at its end, so other keys move the last one off the diagonal of those before
+            if self.is_causal and any(queries[:-1]) and queries[-1] != keys[-1] and queries[-1] and keys[-1]:
                 return False
         return True
 

@@ -44,8 +44,9 @@ class ALiBi:
 
     Notes
     -----
-    Positions are those in the arrays. So ALiBi is refused under `cqs.masks.Documents` that no single offset suits, as
-    when several of them have more keys than queries. The last T of S packed tokens have the offset S - T.
+    Positions are those in the arrays. So ALiBi is refused under `cqs.masks.Documents` that begin at other positions
+    among the keys than among the queries, or of which there are several causal ones that end at other positions.
+    Documents do not change the offset: for a single causal one of t queries and s keys, give s - t.
 
     In float32, distances above 2^24 (16.8 million) are rounded, and not alike in all kernels and passes. If a query
     sees no nearer keys, its weights and gradients may be wrong by tens of percent: use float64.
