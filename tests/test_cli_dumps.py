@@ -280,3 +280,6 @@ def test_queries_that_are_aligned_with_the_last_keys_get_hints(cli: Run) -> None
     for options in ("--causal", "--window 9", "--window 9 --causal --sinks 2"):
         assert "the offset is -50" in cli(f"run x.npz -o a.npy --force {options}")[2]
     assert "offset" not in cli("run x.npz -o b.npy --causal --offset 0")[2]
+    assert "the offset is" not in cli("verify x.npz --window 9 --offset -50 --json")[2]
+    np.save("lengths.npy", [40, 60])  # the last queries are padding
+    assert cli("run x.npz -o c.npy --causal --documents lengths.npy --json")[::2] == (0, "")

@@ -1,10 +1,11 @@
 """Likely reasons why a result fails the check of exactness: conventions in which kernels and their files differ."""
 
+from collections.abc import Iterator
 from math import isclose, log
 
 import numpy as np
 
-from cqs.masks import Causal, Mask, SlidingWindow
+from cqs.masks import Causal, Documents, Mask, SlidingWindow
 from cqs.masks.algebra import operands_of
 from cqs.oracle.judging import Judgement
 from cqs.problem import AttentionProblem
@@ -28,14 +29,18 @@ def hints_of_axes(problem: AttentionProblem) -> list[str]:
 def hints_of_alignment(problem: AttentionProblem) -> list[str]:
     """Return a hint if a causal mask or window begins at the top left; other libraries may align the bottom right."""
     offset = problem.n_keys - problem.n_queries
-    if offset == 0 or not _begins_at_top_left(problem.mask):
+    parts = list(_parts_of(problem.mask))
+    is_top_left = any(isinstance(part, Causal | SlidingWindow) and part.offset == 0 for part in parts)
+    has_documents = any(isinstance(part, Documents) for part in parts)  # then the lengths may differ by padding
+    if offset == 0 or not is_top_left or has_documents:
         return []
     return [f"query 0 is aligned with key 0: to align the last ones, as FlashAttention does, the offset is {offset}"]
 
 
-def _begins_at_top_left(mask: Mask) -> bool:
-    is_band = isinstance(mask, Causal | SlidingWindow) and mask.offset == 0
-    return is_band or any(map(_begins_at_top_left, operands_of(mask)))
+def _parts_of(mask: Mask) -> Iterator[Mask]:
+    yield mask
+    for operand in operands_of(mask):
+        yield from _parts_of(operand)
 
 
 def hints_of_out(problem: AttentionProblem, some_rows: Floats, judgement: Judgement) -> list[str]:
