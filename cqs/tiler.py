@@ -307,7 +307,7 @@ def _as_output(out: Array | Output) -> Output:
 def _check_sink_logits(logits: Array, shape: tuple[int, ...]) -> None:
     namespace_of(sink_logits=logits)  # raises unless they are an array
     if tuple(logits.shape) != shape:
-        got, remedy = f"shape {tuple(logits.shape)}", f"as in `np.broadcast_to(logits[..., None], {shape})`"
+        got, remedy = f"shape {tuple(logits.shape)}", "broadcast `logits[..., None]` to that shape"
         raise ShapeError.of("sink_logits", f"be (*B, H, 1) = {shape}", got, remedy)
 
 

@@ -143,6 +143,20 @@ def test_a_function_may_compute_the_same_in_another_way_while_gradients_are_reco
     torch.testing.assert_close(found, expected(score_mod, *given, dout))
 
 
+@pytest.mark.parametrize(("answer", "allowed", "refused"), [(0.0, 0.03, 0.035), (100.0, 103.0, 103.5)])
+def test_the_answers_of_the_passes_may_differ_as_much_as_the_docs_say(
+    answer: float, allowed: float, refused: float
+) -> None:
+    q, k, v, _ = tensors()
+
+    def call(recorded: float) -> None:
+        attention(q.requires_grad_(), k, v, score_mod=lambda s, *_: 0 * s + (recorded if s.requires_grad else answer))
+
+    call(allowed)
+    with pytest.raises(OptionError, match="same answers in both passes"):
+        call(refused)
+
+
 def test_the_backward_pass_of_a_function_may_overwrite_its_answer() -> None:
     class Tanh(torch.autograd.Function):
         @staticmethod

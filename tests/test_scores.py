@@ -1,5 +1,6 @@
 """Soft caps, biases, score functions and sinks are exact, alone and together, under every mask."""
 
+import json
 from typing import Any
 
 import array_api_strict
@@ -263,9 +264,18 @@ def test_a_worker_refuses_other_score_options_than_those_of_its_plan(names: list
         cqs.Worker.of(plan, cqs.ArraySource(q, k, v), scores)
 
 
+def test_a_plan_whose_json_does_not_name_its_score_options_still_has_workers() -> None:
+    q, k, v = example()
+    written = json.loads(cqs.plan(q, k, v, softcap=2.0, workers=1).to_json())
+    del written["setting"]["score_options"]
+    plan = cqs.Plan.from_json(json.dumps(written))
+    worker = cqs.Worker.of(plan, cqs.ArraySource(q, k, v), Scores.of(plan.problem, q, softcap=2.0))
+    assert_exact(worker.run(plan.task(0)).partials[0].out, q, k, v, softcap=2.0)
+
+
 def test_the_tiler_says_how_to_give_sink_logits_to_a_batch() -> None:
     (q, k, v), logits = example((2, 4, 90, 8)), np.ones(4, np.float32)
     plan = cqs.plan(q, k, v, sink_logits=logits)
-    with pytest.raises(ShapeError, match=r"as in `np\.broadcast_to\(logits\[\.\.\., None\], \(2, 4, 1\)\)`"):
+    with pytest.raises(ShapeError, match=r"= \(2, 4, 1\), .*broadcast `logits\[\.\.\., None\]` to that shape"):
         cqs.Tiler(plan, np.empty_like(q), logits)
     cqs.Tiler(plan, np.empty_like(q), np.broadcast_to(logits[..., None], (2, 4, 1)))
