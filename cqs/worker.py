@@ -99,6 +99,7 @@ class Worker:
             raise OptionError.of("source", rule, type(self.source).__name__, remedy)
         if isinstance(self.source, InputSource):
             self._check_inputs(self.source)
+        _check_type_of_scores(self.scores)
         if self.scores is not None and self.scores.heads and not self.scores.is_only_cap:
             self._check_scores(self.scores)
         if not callable(self.attend):
@@ -113,11 +114,17 @@ class Worker:
 
         See `Worker` for the other arguments. `scores` are needed if the plan is for changed scores. If the kernel
         is for NumPy, the tensors or JAX arrays of an `ArraySource` are viewed in place, and results are NumPy arrays.
+
+        Raises
+        ------
+        OptionError
+            If `scores` have other options than the plan was made with. Their values are not compared.
         """
         if not isinstance(plan, Plan):
             raise OptionError.of("plan", "be a `Plan`", type(plan).__name__, "make one by `cqs.plan(q, k, v)`")
+        _check_type_of_scores(scores)
         if scores is not None and (planned := plan.setting.score_options) not in ((), scores.options):
-            rule, got = f"have {' and '.join(planned)}, as planned", " and ".join(scores.options)
+            rule, got = f"have {' and '.join(planned)}, as planned", " and ".join(scores.options) or "no option"
             raise OptionError.of("scores", rule, got, "give the same options to `Scores.of` and to `cqs.plan`")
         kernel = KERNELS[plan.setting.kernel]
         if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
@@ -268,3 +275,9 @@ def _corners(tiles: Iterable[Tile]) -> dict[tuple[int, int], int]:
         differences.update([(query.start, key.start), (query.stop, key.stop)])
         differences.subtract([(query.start, key.stop), (query.stop, key.start)])
     return {corner: n for corner, n in differences.items() if n}
+
+
+def _check_type_of_scores(scores: object) -> None:
+    if scores is not None and not isinstance(scores, Scores):
+        remedy = "as in `cqs.scores.Scores.of(plan.problem, q, softcap, bias, score_mod)`"
+        raise OptionError.of("scores", "be `Scores`", type(scores).__name__, remedy)

@@ -264,6 +264,18 @@ def test_a_worker_refuses_other_score_options_than_those_of_its_plan(names: list
         cqs.Worker.of(plan, cqs.ArraySource(q, k, v), scores)
 
 
+def test_a_worker_refuses_a_bare_bias_or_empty_scores() -> None:
+    (q, k, v), bias = example(), ALiBi.standard(4)
+    plan, source = cqs.plan(q, k, v, bias=bias), cqs.ArraySource(q, k, v)
+    message = r"`scores` must be `Scores`, got ALiBi; .*Scores\.of"
+    with pytest.raises(OptionError, match=message):
+        cqs.Worker.of(plan, source, bias)
+    with pytest.raises(OptionError, match=message):
+        cqs.Worker(plan.problem, source, print, bias)
+    with pytest.raises(OptionError, match="must have bias, as planned, got no option"):
+        cqs.Worker.of(plan, source, Scores())
+
+
 def test_a_plan_whose_json_does_not_name_its_score_options_still_has_workers() -> None:
     q, k, v = example()
     written = json.loads(cqs.plan(q, k, v, softcap=2.0, workers=1).to_json())
