@@ -7,7 +7,8 @@ There are three parts:
 
 - resident: bfloat16 arrays on the device, 16 heads.
 - host: causal attention on float16 arrays in host memory, under budgets of device memory. The rate is compared with
-  that of arrays on the device, and the share of copying that overlaps with computing is shown.
+  that of arrays on the device, and with stream-cqsa under the same budget; where all fits, that calls torch's
+  attention. The share of copying that overlaps with computing is shown.
 - float: float32 and float64 arrays on the device.
 
 Contestants take turns, and times are medians. If the arrays are on the device, its own clock is used. A contestant that
@@ -28,7 +29,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -47,7 +48,7 @@ WORKERS = (1, 7, 31, 133)
 BUDGETS = (2, 8, 32)  # GiB
 PARTS = ("resident", "host", "float")
 _EVEN = 4123  # tokens; the least common multiple of 7, 31 and 133
-_TYPICAL_FLOPS, _LONG, _CONTESTANTS = 3e14, 20, 5  # to estimate durations: FLOP/s, seconds of a long run, contestants
+_TYPICAL_FLOPS, _LONG, _CONTESTANTS = 3e14, 20, 7  # to estimate durations: FLOP/s, seconds of a long run, contestants
 _MOST_DRAWN = 1 << 24  # random numbers; longer arrays repeat them
 _NO_TORCH = "torch with CUDA is not installed"
 
@@ -303,12 +304,8 @@ def on_host(case: Case) -> Iterator[tuple[str, Contestant]]:
             return {"strategy": plan.strategy, "workers": plan.workers} | moved
 
         yield f"cqs {gib} GiB", Contestant(run, is_on_device=False, note=note)
-    try:
-        stream_cqsa = _stream_cqsa()
-    except ImportError as error:
-        yield "stream-cqsa", missing(str(error))
-    else:
-        yield "stream-cqsa", Contestant(lambda: stream_cqsa(q, k, v, case.is_causal), is_on_device=False)
+        peer = partial(_stream_cqsa, (q, k, v), case.is_causal, options["memory"])
+        yield f"stream-cqsa {gib} GiB", Contestant(peer, is_on_device=False)
 
 
 def targets(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -337,8 +334,8 @@ def targets(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
             if "cqs resident" in seconds and f"cqs {gib} GiB" in seconds:
                 share = seconds["cqs resident"] / seconds[f"cqs {gib} GiB"]
                 add(f"{title}: {gib} GiB, of the resident rate", share, 0.9, at_least=True)
-                if "stream-cqsa" in seconds:
-                    ratio = seconds["stream-cqsa"] / seconds[f"cqs {gib} GiB"]
+                if f"stream-cqsa {gib} GiB" in seconds:
+                    ratio = seconds[f"stream-cqsa {gib} GiB"] / seconds[f"cqs {gib} GiB"]
                     add(f"{title}: {gib} GiB, times stream-cqsa", ratio, 1.0, at_least=True)
     return comparisons
 
@@ -354,7 +351,7 @@ def report_case(case: Case, rows: list[dict[str, Any]]) -> None:
             )
             hidden = row.get("hidden")
             share = "" if hidden is None else f", {hidden:.0%} of copying hidden behind computing"
-            print(f"  {row['name']:18} {figures}{share}", flush=True)
+            print(f"  {row['name']:20} {figures}{share}", flush=True)
 
 
 def report(result: dict[str, Any]) -> None:
@@ -376,18 +373,17 @@ def _torch() -> Any:
     return torch if torch.cuda.is_available() else None
 
 
-def _stream_cqsa() -> Callable[[np.ndarray, np.ndarray, np.ndarray, bool], object]:
-    """Return a function that runs stream-cqsa's attention on arrays in host memory."""
+def _stream_cqsa(qkv: Sequence[np.ndarray], is_causal: bool, memory: str) -> object:
+    """Run stream-cqsa's attention on arrays in host memory, under a budget of device memory."""
     torch = _torch()
     if torch is None:
         raise ImportError(_NO_TORCH)
     import stream_cqsa
 
-    def run(q: np.ndarray, k: np.ndarray, v: np.ndarray, is_causal: bool) -> object:
-        # an output that fits on the device may be left there
-        return stream_cqsa.attention(*(torch.from_numpy(x[None]) for x in (q, k, v)), is_causal=is_causal).cpu()
-
-    return run
+    out = stream_cqsa.attention(
+        *(torch.from_numpy(x[None]) for x in qkv), is_causal=is_causal, hardware={"cuda:0": memory}
+    )
+    return out.cpu()  # an output that fits on the device may be left there
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import json
 import sys
 from functools import partial
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import cuda_emulation  # noqa: F401  # registers emulations of the library's CUDA kernels
@@ -68,10 +68,29 @@ def test_contestants_that_are_missing_or_fail_are_named(
     monkeypatch.setattr(benchmark, "_torch", lambda: None)
     found = run(benchmark, tmp_path, "--shortest", "16", "--longest", "64", "--parts", "host", "float")
     errors = {(row["part"], row["name"]): row["error"] for row in found["rows"] if "error" in row}
-    assert set(errors) == {("float", "cqs W=-1"), ("float", "torch"), ("host", "stream-cqsa")}
+    peers = {("float", "torch"), ("host", "stream-cqsa 0.01 GiB"), ("host", "stream-cqsa 0.1 GiB")}
+    assert set(errors) == {("float", "cqs W=-1"), *peers}
     assert "OptionError: `workers` must be" in errors["float", "cqs W=-1"]
     assert "torch with CUDA is not installed" in errors["float", "torch"]
     assert "torch with CUDA is not installed" in capsys.readouterr().out
+
+
+def test_stream_cqsa_is_compared_under_the_same_budget(benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without one, it calls PyTorch's attention for all that fits on the device."""
+    budgets = []
+
+    def attention(q: Any, k: Any, v: Any, *, is_causal: bool, hardware: dict[str, str]) -> Any:
+        budgets.append(hardware["cuda:0"])
+        return SimpleNamespace(cpu=lambda: q)
+
+    monkeypatch.setitem(sys.modules, "stream_cqsa", SimpleNamespace(attention=attention))
+    monkeypatch.setattr(benchmark, "_torch", lambda: SimpleNamespace(from_numpy=lambda x: x))
+    monkeypatch.setattr(benchmark, "give_back_memory", lambda: None)
+    rows = benchmark.measure(benchmark.Case("host", 2, 32, 64, "float16", True), 1)
+    assert budgets == ["0.01GiB", "0.1GiB"] * 2
+    seconds = {row["name"]: row["seconds"] for row in rows}
+    found = [target["got"] for target in benchmark.targets(rows) if "stream-cqsa" in target["what"]]
+    assert found == [seconds[f"stream-cqsa {gib} GiB"] / seconds[f"cqs {gib} GiB"] for gib in (0.01, 0.1)]
 
 
 def test_inputs_that_do_not_fit_are_not_the_end(
@@ -143,7 +162,7 @@ def test_what_is_long_is_even_for_every_number_of_workers(benchmark: ModuleType)
     assert len(sizes) == 6
     assert all(n % W == 0 for n in sizes for W in (1, 7, 31, 133))
     long = next(case for case in benchmark.cases(["host"], 1 << 22, 1 << 22 >> 2) if case.n_tokens == 1 << 22)
-    assert 100 < long.least_seconds < 400
+    assert 100 < long.least_seconds < 450  # the default of `--seconds`
     small = benchmark.Case("host", 2, 100, 8, "bfloat16", True).numbers(3)
     assert (small.shape, small.dtype.name) == ((2, 100, 8), "bfloat16")
 
