@@ -42,8 +42,8 @@ class Tiler:
         dtype is used as the accumulator itself. It is overwritten at once, so it must not be an input of the workers.
         An `Output` gets each row once, when it is complete.
     sink_logits : array, `(*B, H, 1)`, optional
-        Attention-sink logits, which take part in every softmax and have no value. Required if the plan was made with
-        them.
+        Attention-sink logits, which take part in every softmax and have no value, in the library of `out`. Required if
+        the plan was made with them.
     emit : function, optional
         Function that is called with every `cqs.events.Event`.
     keeps_rest : bool
@@ -75,8 +75,6 @@ class Tiler:
             remedy = "the plan was made with them" if sink_logits is None else "the plan was made without them"
             raise OptionError.of("sink_logits", rule, "none" if sink_logits is None else "some", remedy)
         problem = plan.problem
-        if sink_logits is not None:
-            _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1))
         self._output, self._finished = _as_output(out), None
         if isinstance(self._output, ArrayOutput):
             if not self._output.is_new:
@@ -86,6 +84,8 @@ class Tiler:
             check_output(self._output, problem)
             like = np.empty(0)
         xp = namespace_of(out=like)
+        if sink_logits is not None:
+            _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1), like)
         dtype = dtype_of(xp, problem.accumulator_dtype)
         self._plan, self._signature = plan, problem.signature
         self._xp = xp
@@ -304,8 +304,8 @@ def _as_output(out: Array | Output) -> Output:
     return ArrayOutput(out)
 
 
-def _check_sink_logits(logits: Array, shape: tuple[int, ...]) -> None:
-    namespace_of(sink_logits=logits)  # raises unless they are an array
+def _check_sink_logits(logits: Array, shape: tuple[int, ...], like: Array) -> None:
+    namespace_of(out=like, sink_logits=logits)  # raises unless they are an array of the same library
     if tuple(logits.shape) != shape:
         got, remedy = f"shape {tuple(logits.shape)}", "broadcast `logits[..., None]` to that shape"
         raise ShapeError.of("sink_logits", f"be (*B, H, 1) = {shape}", got, remedy)

@@ -291,3 +291,11 @@ def test_the_tiler_says_how_to_give_sink_logits_to_a_batch() -> None:
     with pytest.raises(ShapeError, match=r"= \(2, 4, 1\), .*broadcast `logits\[\.\.\., None\]` to that shape"):
         cqs.Tiler(plan, np.empty_like(q), logits)
     cqs.Tiler(plan, np.empty_like(q), np.broadcast_to(logits[..., None], (2, 4, 1)))
+
+
+def test_the_tiler_refuses_sink_logits_of_another_library_before_it_writes() -> None:
+    (q, k, v), logits = example((4, 90, 8)), np.ones(4, np.float32)
+    out = np.ones_like(q)
+    with pytest.raises(BackendError, match="`sink_logits` must be of the same library as `out`"):
+        cqs.Tiler(cqs.plan(q, k, v, sink_logits=logits), out, array_api_strict.asarray(logits[:, None]))
+    assert (out == 1).all()
