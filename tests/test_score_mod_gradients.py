@@ -24,6 +24,7 @@ MODS: dict[str, Callable[..., Any]] = {
     "distance for each head": lambda s, b, h, q, k: s - (q - k).abs() / WIDTHS[h],
     "table": lambda s, b, h, q, k: s * TABLE[q, k],
     "bend": lambda s, b, h, q, k: torch.where(s > 0.1, s, 0.2 * s * (1 + b)),
+    "bfloat16": lambda s, b, h, q, k: s.bfloat16().tanh(),
     "constant": lambda s, b, h, q, k: 0.1 * (k - q).float(),
 }
 
