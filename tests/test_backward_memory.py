@@ -27,8 +27,8 @@ pytestmark = pytest.mark.usefixtures("nothing_is_left_behind", "gradients_are_co
 def gradients_are_compiled() -> None:
     """Load compiled code before memory is measured."""
     for dtype in (np.float32, np.float64):
-        x, lse = np.zeros((1, 7, 4), dtype), np.zeros((1, 7), dtype)
-        cqs.attention_backward(x, x, x, x, x, lse)
+        x = np.zeros((1, 7, 4), dtype)
+        cqs.attention_backward(x, x, x, x, *cqs.attention(x, x, x, return_lse=True))
 
 
 Arrays = list[np.ndarray]
@@ -113,7 +113,7 @@ def test_not_much_more_is_projected_than_held(shapes: list[tuple[int, ...]], opt
             assert is_ahead.wait(100)
 
     with plans() as chosen, tracing():
-        cqs.attention_backward(dout, q, k, v, q, lse, **options, on_event=late)
+        cqs.attention_backward(dout, q, k, v, q, lse, **options, on_event=late, check_weights=False)
         peak = tracemalloc.get_traced_memory()[1]
     assert 0.4 * chosen[0].projected_bytes() < peak <= chosen[0].projected_bytes()
 
@@ -175,7 +175,7 @@ def test_a_large_budget_takes_few_tasks() -> None:
     lse = np.zeros((8, 3000), np.float32)
     with plans() as chosen:
         for memory in ("1 GiB", "30 MiB"):
-            cqs.attention_backward(dout, q, k, v, q, lse, memory=memory, engine=LocalEngine(2))
+            cqs.attention_backward(dout, q, k, v, q, lse, memory=memory, engine=LocalEngine(2), check_weights=False)
     large, small = chosen
     assert large.workers <= 3
     assert large.projected_bytes() > small.projected_bytes()

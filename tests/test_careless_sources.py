@@ -40,7 +40,7 @@ def test_an_input_must_return_what_it_promises(fault: str) -> None:
         with pytest.raises(SourceError, match=f"`v` {message}"):
             cqs.attention(X, X, wrong, kernel=kernel, workers=1)
     with pytest.raises(SourceError, match=f"`dout` {message}"):
-        cqs.attention_backward(wrong, X, X, X, X, X[..., 0], workers=1)
+        cqs.attention_backward(wrong, X, X, X, X, X[..., 0], workers=1, check_weights=False)
     with pytest.raises(SourceError, match=f"`k` {message}"):
         cqs.attention_map(X, wrong, X[..., 0], workers=1)
 

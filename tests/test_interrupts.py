@@ -99,7 +99,7 @@ PLAN = cqs.plan(X, X, X, kernel="blockwise")
 WORKER = cqs.Worker.of(PLAN, cqs.ArraySource(X, X, X))
 CALLS = {
     "attention": lambda: cqs.attention(X, X, X, kernel="numpy"),
-    "gradients": lambda: cqs.attention_backward(X, X, X, X, X, X[..., 0], kernel="blockwise"),
+    "gradients": lambda: cqs.attention_backward(X, X, X, X, X, X[..., 0] + 2, kernel="blockwise"),
     "map": lambda: cqs.attention_map(X, X, kernel="blockwise"),
     "worker": lambda: WORKER.run(PLAN.task(0)),
     "check of rows": lambda: cqs.verify.verify_rows(X, X, X, X),

@@ -14,6 +14,7 @@ ROOT = Path(cqs.__file__).parent
 LAYERS = (
     (
         "errors",
+        "caller_warnings",
         "checks",
         "labelled_axes",
         "units",

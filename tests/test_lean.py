@@ -28,7 +28,8 @@ def halves(*shape: int) -> np.ndarray:
 
 
 def backward_plan(x: Any, shape: tuple[int, ...], threads: int = 2, **options: Any) -> cqs.Plan:
-    return plan_of(cqs.attention_backward, *[x] * 5, np.zeros(shape, np.float32), threads=threads, **options)
+    lse = np.zeros(shape, np.float32)
+    return plan_of(cqs.attention_backward, *[x] * 5, lse, threads=threads, check_weights=False, **options)
 
 
 def peak_of(call: Callable[[], object]) -> int:

@@ -94,7 +94,7 @@ def test_gradients_of_groups_of_queries_are_exact_and_within_the_budget(name: st
     into = [np.full_like(x, np.nan) for x in qkv]
     forward = cqs.attention(*qkv, mask=mask, return_lse=True)
     backward = partial(cqs.attention_backward, dout, *qkv, *forward, mask=mask, kernel=kernel, into=into)
-    cqs.attention_backward(*(x[:, :9] for x in (dout, *qkv, *forward)), kernel=kernel)  # loads the kernel
+    cqs.attention_backward(*(x[:, :9] for x in (dout, *qkv, *forward)), kernel=kernel, check_weights=False)  # loads it
     with plans() as chosen, tracing():
         backward(memory=6 * MIB, engine=LocalEngine(2))
         assert get_traced_memory()[1] <= chosen[0].projected_bytes() <= 6 * MIB

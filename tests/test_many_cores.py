@@ -60,7 +60,7 @@ def test_short_heads_are_not_cut_into_more_units_than_their_python_is_worth() ->
     pytest.importorskip("numba")
     x = np.zeros((64, 12, 128, 16), np.float32)
     with patch.object(Threads, "share", autospec=True, side_effect=Threads.share) as share:
-        cqs.attention_backward(x, x, x, x, x, x[..., 0], engine=MANY)
+        cqs.attention_backward(x, x, x, x, x, x[..., 0], engine=MANY, check_weights=False)
     assert 8 < max(len(call.args[1]) for call in share.call_args_list) < 32
 
 

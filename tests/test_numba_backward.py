@@ -186,7 +186,7 @@ def test_a_log_sum_exp_that_is_no_such_thing_gives_what_array_code_does() -> Non
     out, lse = cqs.attention(q, k, v, return_lse=True)
     for wrong in (lse - 70, np.full_like(lse, -np.inf), np.full_like(lse, np.nan)):
         one, other = (
-            cqs.attention_backward(dout, q, k, v, out, wrong, workers=1, kernel=kernel)
+            cqs.attention_backward(dout, q, k, v, out, wrong, workers=1, kernel=kernel, check_weights=False)
             for kernel in ("numba", "blockwise")
         )
         for a, b in zip(one, other, strict=True):

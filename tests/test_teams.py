@@ -49,7 +49,7 @@ def plan_of(function: Any, *arrays: Any, threads: int, **options: Any) -> Plan:
 
 def backward_plan(H: int, G: int, N: int, threads: int, **options: Any) -> Plan:
     q, k = ones(H, N), ones(G, N)
-    return plan_of(cqs.attention_backward, q, q, k, k, q, q[..., 0], threads=threads, **options)
+    return plan_of(cqs.attention_backward, q, q, k, k, q, q[..., 0], threads=threads, check_weights=False, **options)
 
 
 @given(st.integers(0, 500), st.integers(1, 200), st.integers(1, 200), st.integers(0, 9))

@@ -137,8 +137,9 @@ def backward(
         of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse, memory=all_options["memory"])
     is_complete = counts_as_complete(sinks)
     gradients: tuple[Array, ...] = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, is_complete=is_complete, return_dbias=asks_bias, **all_options
-    )
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=is_complete, check_weights=False, return_dbias=asks_bias,
+        **all_options,
+    )  # fmt: skip
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)
 

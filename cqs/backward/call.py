@@ -24,6 +24,7 @@ from cqs.backward.into import checked_into
 from cqs.backward.large_scores import corrected
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
+from cqs.backward.unfit_lse import warn_of_unfit_lse
 from cqs.backward.worker import GradientWorker
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
@@ -54,6 +55,7 @@ class _Options(Options, total=False):
     score_mod: Callable[..., Array] | None
     dlse: Array | None
     is_complete: bool
+    check_weights: bool
     into: Sequence[Array] | None
     progress: Progress
 
@@ -106,6 +108,7 @@ def attention_backward(
     *,
     dlse: Array | None = None,
     is_complete: bool = False,
+    check_weights: bool = True,
     workers: int | None = None,
     memory: int | str | None = None,
     mask: Mask | Array | None = None,
@@ -147,6 +150,8 @@ def attention_backward(
         Whether `lse` is that of these keys alone, without keys of another call or sink logits beyond ±100. Weights of
         large scores can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys
         have a large offset in common.
+    check_weights : bool
+        Whether to look for signs that `lse` was computed with other options; see Warns.
     workers : int, optional
         W, as for `cqs.attention`. It may differ from the forward pass. Threads share the key heads of a task, so the
         default is larger if there are many more threads than key heads. If neighbouring queries of a long sequence see
@@ -156,8 +161,8 @@ def attention_backward(
         tasks, data read from files, and blocks of scores. Workers, heads per task, block size and threads are chosen to
         fit.
     mask, is_causal, scale, softcap, bias
-        Those of the forward pass. Others give wrong gradients without an error. For the gradient of sink logits, see
-        `cqs.backward.sink_logits_backward`.
+        Those of the forward pass. Others give wrong gradients, which only some calls warn of. For the gradient of sink
+        logits, see `cqs.backward.sink_logits_backward`.
     score_mod : function, optional
         As for `cqs.attention`, but always called with tensors of PyTorch, which differentiates it. Array code computes
         its gradients, block by block.
@@ -193,6 +198,13 @@ def attention_backward(
     ShapeError, DTypeError, OptionError, BackendError, BudgetError, QuorumError
         If the arguments are invalid. Nothing has been allocated then. `return_dbias` without an array as `bias` raises
         an OptionError.
+
+    Warns
+    -----
+    RuntimeWarning
+        If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal`. Only the first 16 queries
+        and keys of the first head are looked at, and only in calls without `mask`, `softcap`, `bias` and `score_mod`.
+        q and k must be .npy files, or in main memory and computed as NumPy arrays.
 
     Notes
     -----
@@ -232,6 +244,7 @@ def attention_backward(
     )
     is_asked = _is_dbias_asked(return_dbias, bias)
     true_or_false("is_complete", is_complete, "True says that `lse` has no other keys and no huge sinks")
+    true_or_false("check_weights", check_weights, "False leaves out the warning of an `lse` that does not fit")
     runner = as_engine(engine, q)
     (q, k, v, dout, lse, dlse, numbers, out), hand_out = borrowed(
         by_cupy=False, by_numpy=kernel in ("auto", "numba"), q=q, k=k, v=v, dout=dout, lse=lse, dlse=dlse,
@@ -267,6 +280,8 @@ def attention_backward(
                 )  # fmt: skip
 
         plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
+        if check_weights and mask is None and scores is None:
+            warn_of_unfit_lse(problem, inputs, lse, is_causal)
         worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain)
         gradients = _run(runner, plan, worker, stack.enter_context(reported), trained, sums)
         return type(gradients)(*(x if n < len(sums or ()) else hand_out(x) for n, x in enumerate(gradients)))

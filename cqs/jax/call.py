@@ -311,8 +311,9 @@ def _gradients(
     if "sink_logits" in differentiated:  # first, while the other gradients take no memory
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, is_complete=counts_as_complete(sinks), **joined, return_dbias=asks_bias
-    )
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=counts_as_complete(sinks), check_weights=False,
+        return_dbias=asks_bias, **joined,
+    )  # fmt: skip
     named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
     return tuple(named[name] for name in ("q", "k", "v", *differentiated))
 

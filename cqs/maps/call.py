@@ -1,6 +1,5 @@
 """`cqs.attention_map`: how much queries attend to keys, at any resolution."""
 
-import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import ExitStack, nullcontext
@@ -16,6 +15,7 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.interrupts import restoring_settings
+from cqs.caller_warnings import warn_caller
 from cqs.checks import check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import refuse_unknown
@@ -34,15 +34,13 @@ from cqs.progress import Progress, Report, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
 from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
-from cqs.second_pass.checks import check_lse, chosen_kernel
+from cqs.second_pass.checks import MOST_SUM, check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import dummy_values, has_rows, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input
 from cqs.sources.arrays import with_swept
 from cqs.types import Array, Floats, InputLike
 
 __all__ = ["attention_map"]
-
-_MOST_SUM = 1.1  # of a row of the map, with room for a log-sum-exp of another kernel
 
 
 @untraced
@@ -231,11 +229,11 @@ def _warn_of_sums(weights: Floats, lse: Array) -> None:
         most = np.fmax.reduce(sums, axis=None, initial=0)
         if np.isnan(sums).any() and namespace_of(lse=lse).max(lse) < np.inf:  # NaN in q or k would be in `lse`, too
             most = np.nan
-    if not most <= _MOST_SUM:
+    if not most <= MOST_SUM:
         message = f"`lse` does not fit these scores: a row of the map sums to {most:.3g}, not to 1; "
         message += "repeat the options of its call, such as `is_causal`, and never round it to 16 bits; "
         message += "or leave it out"
-        warnings.warn(message, RuntimeWarning, stacklevel=5)
+        warn_caller(message)
 
 
 def _setting(engine: Engine, like: Array, scores: Scores | None, kernel: str) -> Setting:

@@ -8,8 +8,9 @@ from cqs.kernels.numba.modules import missing
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array, Namespace
 
-__all__ = ["check_lse", "chosen_kernel"]
+__all__ = ["MOST_SUM", "check_lse", "chosen_kernel"]
 
+MOST_SUM = 1.1  # of the weights of a query, with room for a log-sum-exp of another kernel
 _KERNELS = "numba", "blockwise"
 
 

@@ -1,0 +1,105 @@
+"""The backward pass warns of a log-sum-exp that was computed with other options. Any other warning fails a test."""
+
+from pathlib import Path
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+import cqs
+from cqs.errors import OptionError
+from cqs.masks import SlidingWindow
+from cqs.scores import ALiBi
+
+Arrays = tuple[np.ndarray, np.ndarray, np.ndarray]
+UNFIT = "`lse` does not fit these scores: .* such as `is_causal`"
+CAUSAL = {"is_causal": True}
+
+
+@pytest.mark.parametrize(
+    ("forward", "backward"),
+    [
+        (CAUSAL, {}),
+        ({"mask": SlidingWindow(3)}, {}),
+        (CAUSAL | {"scale": 0.1}, CAUSAL),
+        (CAUSAL | {"softcap": 1.0}, CAUSAL),
+        (CAUSAL | {"bias": ALiBi.standard(4)}, CAUSAL),
+    ],
+)
+def test_a_forgotten_option_gets_a_warning_at_the_line_of_the_call(
+    qkv: Arrays, forward: dict[str, Any], backward: dict[str, Any]
+) -> None:
+    out, lse = cqs.attention(*qkv, return_lse=True, **forward)
+    cqs.attention_backward(out, *qkv, out, lse, **forward)
+    with pytest.warns(RuntimeWarning, match=UNFIT) as warned:
+        cqs.attention_backward(out, *qkv, out, lse, **backward)
+    assert [x.filename for x in warned] == [__file__]
+
+
+def test_the_line_is_the_callers_where_pytorch_wraps_the_call(qkv: Arrays) -> None:
+    pytest.importorskip("torch._dynamo")
+    out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True)
+    with pytest.warns(RuntimeWarning, match=UNFIT) as of_gradients:
+        cqs.attention_backward(out, *qkv, out, lse)
+    with pytest.warns(RuntimeWarning, match=UNFIT) as of_map:
+        cqs.attention_map(*qkv[:2], lse)
+    assert [x.filename for x in (*of_gradients, *of_map)] == [__file__] * 2
+
+
+def test_files_get_the_warning_before_any_task_runs(qkv: Arrays, tmp_path: Path) -> None:
+    out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True)
+    events: list[object] = []
+    with pytest.raises(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(out, *(tmp_path / f"{x}.npy" for x in "qkv"), out, lse, on_event=events.append)
+    assert not events
+
+
+def test_real_activations_in_tensors_get_the_warning(real_qkv: Arrays) -> None:
+    torch = pytest.importorskip("torch")
+    q, k, v = (torch.tensor(x[None, :, :100]) for x in real_qkv)
+    out, lse = cqs.attention(q, k, v, is_causal=True, return_lse=True)
+    with pytest.warns(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(out, q, k, v, out, lse)
+
+
+@pytest.mark.parametrize("n_keys", [0, 1, 10, 300])
+def test_sinks_and_keys_of_other_calls_get_no_warning(qkv: Arrays, n_keys: int) -> None:
+    q, k, v = qkv
+    out, lse = cqs.attention(q, k, v, sink_logits=np.float32([3, 0, -3, 9]), return_lse=True)
+    cqs.attention_backward(out, q, k[:, :n_keys], v[:, :n_keys], out, lse)
+
+
+@pytest.mark.parametrize("scale", [-30.0, 0.25, 3.0, 300.0])
+def test_a_forward_pass_that_rounds_to_bfloat16_gets_no_warning(qkv: Arrays, scale: float) -> None:
+    def rounded(x: np.ndarray) -> np.ndarray:
+        return x.astype(ml_dtypes.bfloat16).astype(np.float32)
+
+    q, k, v = (x[:1, :16] for x in qkv)
+    lse = np.logaddexp.reduce(rounded(rounded(scale * q) @ rounded(k).mT), axis=-1)
+    cqs.attention_backward(v, q, k, v, v, lse, scale=scale)
+
+
+def test_nan_in_one_query_does_not_hide_the_others(qkv: Arrays) -> None:
+    qkv[0][0, 0, 0] = np.nan
+    out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True)
+    cqs.attention_backward(out, *qkv, out, lse, is_causal=True)
+    with pytest.warns(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(out, *qkv, out, lse)
+
+
+def test_the_check_can_be_left_out(qkv: Arrays) -> None:
+    out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True)
+    cqs.attention_backward(out, *qkv, out, lse, check_weights=False)
+    with pytest.raises(OptionError, match="`check_weights` must be True or False"):
+        cqs.attention_backward(out, *qkv, out, lse, check_weights="no")
+
+
+def test_training_gets_no_warning_if_saved_tensors_are_compressed(qkv: Arrays) -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.autograd import attention
+
+    q, k, v = (torch.tensor(x, requires_grad=True) for x in qkv)
+    with torch.autograd.graph.saved_tensors_hooks(torch.round, lambda x: x):
+        out = attention(q, k, v, is_causal=True)
+    out.sum().backward()
