@@ -7,7 +7,7 @@ from time import perf_counter
 import numpy as np
 from array_api_compat import is_array_api_obj
 
-from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, plain_arithmetic
+from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, other_library, plain_arithmetic
 from cqs.checks import check_listener
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, TileError
 from cqs.events import BytesWritten, Emit, ResultMerged
@@ -88,7 +88,7 @@ class Tiler:
             _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1), like)
         dtype = dtype_of(xp, problem.accumulator_dtype)
         self._plan, self._signature = plan, problem.signature
-        self._xp = xp
+        self._xp, self._like = xp, like
         self._dtype = dtype
         wide = problem.accumulator_dtype
         self._result_dtypes = {"out": (wide, plan.result_dtype), "lse": (wide,), "rest": (wide,)}
@@ -120,13 +120,15 @@ class Tiler:
         DTypeError
             If a partial result is not in the accumulators' dtype, and would lose digits unnoticed.
         BackendError
-            If the results are NumPy arrays, and `out` is of another library.
+            If the results are of another library than `out`, unless the plan's devices computed them.
         OutputError
             If rows cannot be written.
         """
         if not isinstance(result, TaskResult):
             remedy = "give what `Worker.run` returns for a task of the plan"
             raise TileError.of("result", "be a `TaskResult`", type(result).__name__, remedy)
+        if not isinstance(result.task, Task):
+            raise TileError.of("result.task", "be a `Task`", type(result.task).__name__, "as in `plan.task(index)`")
         with plain_arithmetic():
             self._results.add(result, self._merge, self._check)
 
@@ -277,9 +279,10 @@ class Tiler:
             raise TileError(f"task {task.index} has {len(strips)} strips, but {len(result.partials)} results came")
 
     def _check_partial(self, strip: Strip, partial: Partial, rows: tuple[int, ...]) -> None:
-        if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
-            remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
-            raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)
+        if not isinstance(partial, Partial):
+            remedy = "as in `Partial(out, lse)`"
+            raise TileError.of("result.partials", "each be a `Partial`", type(partial).__name__, remedy)
+        self._check_library(partial)
         expected = (*rows, self._plan.problem.value_width)
         sums = partial.lse if partial.rest is None else partial.rest  # None for CuPy
         if partial.out.shape != expected or not partial.lse.shape == sums.shape == expected[:-1]:
@@ -292,6 +295,17 @@ class Tiler:
                 rule = f"have the accumulator's type, {dtype}, in the result for {strip.tiles[0]}"
                 remedy = "partial results are kept in `problem.accumulator_dtype`, whatever the inputs' type"
                 raise DTypeError.of(name, rule, dtype_name(array), remedy)
+
+    def _check_library(self, partial: Partial) -> None:
+        """Reject arrays that cannot be merged into the output. With those of JAX, merging in place would do nothing."""
+        if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
+            remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
+            raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)
+        may_differ = self._plan.setting.devices or (is_cupy(self._xp) and isinstance(partial.out, np.ndarray))
+        like = partial.out if may_differ else self._like
+        if other := other_library(like, out=partial.out, lse=partial.lse, rest=partial.rest):
+            remedy = "convert them, as in `Partial(np.array(out), np.array(lse))`"
+            raise BackendError.of("result.partials", "have arrays of the library of `out`", other, remedy)
 
 
 def _as_output(out: Array | Output) -> Output:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 import numpy as np
+from array_api_compat import is_jax_array
 
 from cqs.backend.arrays import namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
@@ -112,8 +113,9 @@ class Worker:
     def of(cls, plan: Plan, source: Source, scores: Scores | None = None, emit: Emit = None) -> Self:
         """Return a worker that runs the tasks as planned, with the plan's kernel and block sizes.
 
-        See `Worker` for the other arguments. `scores` are needed if the plan is for changed scores. If the kernel
-        is for NumPy, the tensors or JAX arrays of an `ArraySource` are viewed in place, and results are NumPy arrays.
+        See `Worker` for the other arguments. `scores` are needed if the plan is for changed scores. The JAX arrays of
+        an `ArraySource` are viewed in place, as are its tensors if the kernel is for NumPy. Results are then NumPy
+        arrays.
 
         Raises
         ------
@@ -127,7 +129,8 @@ class Worker:
             rule, got = f"have {' and '.join(planned)}, as planned", " and ".join(scores.options) or "no option"
             raise OptionError.of("scores", rule, got, "give the same options to `Scores.of` and to `cqs.plan`")
         kernel = KERNELS[plan.setting.kernel]
-        if plan.setting.has_own_threads and type(source) is ArraySource:  # a subclass may read in other ways
+        # a subclass may read in other ways
+        if type(source) is ArraySource and (plan.setting.has_own_threads or is_jax_array(like_of(source.q))):
             arrays = {name: like_of(getattr(source, name)) for name in "qkv"}
             bias = None if scores is None else numbers_of(scores.bias)
             bias = None if isinstance(bias, np.ndarray) else bias

@@ -5,12 +5,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import array_api_strict
 import numpy as np
 import pytest
 from problems import ON_NUMPY
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import BackendError, OptionError, TileError
 from cqs.kernels import KERNELS
 from cqs.masks import Causal, Mask, SlidingWindow
 from cqs.schedule import Bundle, Strip, Task, group
@@ -151,6 +152,7 @@ WRONG_RESULTS = {
     "one row": (lambda x: x.at(..., slice(1)), "`out` of shape"),
     "an axis more": (lambda x: cqs.Partial(x.out, x.lse[..., None]), "`out` of shape"),
     "no lse": (lambda x: cqs.Partial(x.out, None), "`out` of shape .* and None"),
+    "another library": (lambda x: cqs.Partial(array_api_strict.asarray(x.out), x.lse), "arrays of the library of its"),
 }
 
 
@@ -161,3 +163,38 @@ def test_a_kernel_is_told_what_it_must_return(name: str, options: dict, monkeypa
     monkeypatch.setitem(KERNELS, "mine", replace(right, attend=lambda *a, **k: spoiled(right.attend(*a, **k))))
     with pytest.raises(cqs.errors.CQSError, match=f"`kernel` must return {message}"):
         cqs.attention(x, x, x, kernel="mine", **options)
+
+
+@pytest.mark.parametrize("library", ["jax.numpy", "torch", "array_api_strict"])
+@pytest.mark.parametrize("name", ["out", "lse", "rest"])
+def test_the_tiler_refuses_results_of_another_library(name: str, library: str) -> None:
+    """Those of JAX gave wrong numbers: `view *= weights` makes a new array, and leaves the output as it is."""
+    xp, plan = pytest.importorskip(library), cqs.plan(X, X, X, workers=3)
+    worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(X, X, X)), cqs.Tiler(plan, np.empty_like(X))
+    for result in map(worker.run, plan.tasks()):
+        partials = [replace(x, **{name: xp.asarray(getattr(x, name).copy())}) for x in result.partials]
+        with pytest.raises(BackendError, match=f"of the library of `out`, got {library.partition('.')[0]}; convert"):
+            tiler.add(replace(result, partials=partials))
+        tiler.add(result)
+    assert_exact(tiler.result().out, X, X, X)
+
+
+def test_the_tiler_says_what_a_result_is_made_of() -> None:
+    plan = cqs.plan(X, X, X, workers=3)
+    result, tiler = cqs.Worker.of(plan, cqs.ArraySource(X, X, X)).run(plan.task(0)), cqs.Tiler(plan, np.empty_like(X))
+    with pytest.raises(TileError, match="must be a `Task`, got int"):
+        tiler.add(replace(result, task=0))
+    with pytest.raises(TileError, match="must each be a `Partial`, got tuple"):
+        tiler.add(replace(result, partials=[(x.out, x.lse) for x in result.partials]))
+
+
+@pytest.mark.parametrize("kernel", ["blockwise", "reference"])
+def test_a_worker_views_arrays_of_jax_for_any_kernel(kernel: str) -> None:
+    x = pytest.importorskip("jax.numpy").asarray(X)
+    plan = cqs.plan(x, x, x, workers=3, is_causal=True, kernel=kernel)
+    with pytest.raises(OptionError, match="those of JAX never are: give one of NumPy"):
+        cqs.Tiler(plan, x)
+    worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(x, x, x)), cqs.Tiler(plan, np.empty_like(X))
+    for task in plan.tasks():
+        tiler.add(worker.run(task))
+    assert_exact(tiler.result().out, X, X, X, is_causal=True)

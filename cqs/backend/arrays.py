@@ -50,6 +50,7 @@ __all__ = [
     "may_have_derivative",
     "namespace_of",
     "on_host",
+    "other_library",
     "plain_arithmetic",
     "refuse_gradients",
     "row_dots",
@@ -107,6 +108,14 @@ def namespace_of(**arrays: Array) -> Namespace:
             rule = f"be on the device of `{first}`, {first_place}"
             raise BackendError.of(name, rule, place, "move one of them; nothing is moved silently")
     return namespace
+
+
+def other_library(like: Array, **arrays: Array) -> str | None:
+    """Return the library of the first array that is of another than `like`, if any. None among them is passed over."""
+    for name, x in arrays.items():
+        if x is not None and type(x) is not type(like) and namespace_of(**{name: x}) is not namespace_of(like=like):
+            return _library(x)
+    return None
 
 
 def _namespace(array: Array) -> Namespace:

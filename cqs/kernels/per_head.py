@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from cqs.backend.arrays import dtype_of, namespace_of
-from cqs.errors import OptionError, ShapeError
+from cqs.backend.arrays import dtype_of, namespace_of, other_library
+from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.kernels import blockwise, numpy_threads
 from cqs.kernels.contract import Attend, KeyChunk
 from cqs.kernels.numba import kernel as numba
@@ -94,6 +94,10 @@ def _checked(attend: Attend, q: Array, chunks: Sequence[KeyChunk], **options: An
     if got != due:
         rule, remedy = f"return `out` of shape {due[0]} and `lse` of shape {due[1]}", "keep the axes of q"
         raise ShapeError.of("kernel", rule, f"{got[0]} and {got[1]}", remedy)
+    # merging arrays of JAX in place would do nothing
+    if other := other_library(q, out=result.out, lse=result.lse, rest=result.rest):
+        rule, remedy = "return arrays of the library of its queries", "convert them, as in `np.array(out)`"
+        raise BackendError.of("kernel", rule, other, remedy)
     return result
 
 

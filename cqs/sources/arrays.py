@@ -4,6 +4,7 @@ from dataclasses import dataclass, field, replace
 from math import inf, prod
 
 import numpy as np
+from array_api_compat import is_jax_array
 
 from cqs.backend.allocation import empty
 from cqs.backend.arrays import can_replace, dtype_of, is_on_gpu, is_writeable, namespace_of
@@ -142,7 +143,8 @@ def check_out(out: Array, problem: AttentionProblem, **inputs: Array) -> None:
 def check_writeable(out: Array, name: str = "out") -> None:
     """Refuse an array that is read-only, or whose elements share memory, by an `OptionError`."""
     if not is_writeable(out):
-        raise OptionError.of(name, "be writeable", "a read-only array", "copy it first")
+        remedy = "those of JAX never are: give one of NumPy" if is_jax_array(out) else "copy it first"
+        raise OptionError.of(name, "be writeable", "a read-only array", remedy)
     if overlaps_itself(out):
         raise OptionError.of(name, "not have elements that share memory", "overlapping strides", "allocate another")
 
