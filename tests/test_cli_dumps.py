@@ -283,3 +283,16 @@ def test_queries_that_are_aligned_with_the_last_keys_get_hints(cli: Run) -> None
     assert "the offset is" not in cli("verify x.npz --window 9 --offset -50 --json")[2]
     np.save("lengths.npy", [40, 60])  # the last queries are padding
     assert cli("run x.npz -o c.npy --causal --documents lengths.npy --json")[::2] == (0, "")
+
+
+def test_gradients_below_the_errors_that_are_not_counted_get_a_warning(cli: Run) -> None:
+    q, k, v, dout = np.random.default_rng(0).uniform(2, 3, (4, 1, 600, 64)).astype(bfloat16)
+    out, lse = cqs.attention(q, k, v, return_lse=True)
+    dq, dk, dv = cqs.attention_backward(dout, q, k, v, out, lse)
+    arrays = {"q": q, "k": k, "v": v, "dout": dout, "out": out, "lse": lse, "dq": dq, "dk": dk, "dv": dv}
+    safetensors.save_file(arrays, "dump.safetensors")
+    code, printed, remarks = cli("verify dump.safetensors")
+    assert code == 0
+    assert "dq, error not counted" in printed
+    assert remarks.startswith("cqs: warning: the check of dq")
+    assert json.loads(cli("verify dump.safetensors --json")[1])["dq"]["slack"] > abs(dq).max()

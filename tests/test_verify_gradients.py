@@ -37,6 +37,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cqs.verify.gradients, "_AREA", 5000)
 
 
+@pytest.mark.filterwarnings("ignore:the check of .* says little")
 @pytest.mark.lengthy
 @settings(derandomize=True)
 @given(problems(scales=(1.0,), value_magnitudes=(1e-3, 1.0)), st.sampled_from([64, None]))
@@ -149,6 +150,7 @@ def test_a_broken_row_that_is_not_drawn_does_not_excuse_broken_gradients(name: s
     assert not verify_gradients(zeros, **arrays, n_rows=2).dk
 
 
+@pytest.mark.filterwarnings("ignore:the check of .* says little")
 @pytest.mark.parametrize("dtype", [np.float16, bfloat16])
 @pytest.mark.parametrize("kind", ["uniform", "large mean"])
 def test_gradients_of_a_wider_output_than_the_given_one_pass(kind: str, dtype: Any) -> None:
@@ -252,3 +254,29 @@ def test_one_wrong_gradient_fails_the_whole(which: int) -> None:
 def test_edges_of_keys_are_found_between_the_parts_that_are_searched(border: int) -> None:
     mask = Predicate(lambda b, h, i, j: j < border + i).bind((), 1, 1, 70_000).at((0,))
     assert edge_keys(mask, 1, 70_000).tolist() == [border - 1, border]
+
+
+def test_a_check_that_zeros_would_pass_gets_a_warning() -> None:
+    q, k, v, dout = np.random.default_rng(0).uniform(0.5, 1.5, (4, 1, 2048, 64)).astype(bfloat16)
+    out, lse = cqs.attention(q, k, v, return_lse=True)
+    dq, dk, dv = cqs.attention_backward(dout, q, k, v, out, lse)
+    with pytest.warns(RuntimeWarning, match="the check of dq.* says little: .* inputs of mean 0") as warned:
+        found = verify_gradients((np.zeros_like(dq), dk, dv), dout, q, k, v, out, lse)
+    assert found.passed
+    assert 0 < found.dq.size < found.dq.slack
+    assert warned[0].filename == __file__
+
+
+@pytest.mark.parametrize("n_keys", [1, 2048])
+def test_centred_inputs_and_gradients_that_are_zero_get_no_warning(n_keys: int) -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 2048, 64)).astype(bfloat16)
+    assert verify_gradients(**both_passes(q, k[:, :n_keys], v[:, :n_keys]))
+
+
+def test_remedies_for_a_wide_output_and_a_finite_log_sum_exp_without_keys() -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 20, 8), dtype=np.float32)
+    arrays = both_passes(q, k, v, mask=(mask := Causal(-3)))
+    with pytest.raises(DTypeError, match="got float64; convert it to float32"):
+        verify_gradients(**arrays | {"out": arrays["out"].astype(float)}, mask=mask)
+    with pytest.raises(OptionError, match="a query that sees no key needs -inf"):
+        verify_gradients(**arrays | {"lse": np.maximum(arrays["lse"], np.float32(-1e30))}, mask=mask)

@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
 from typing import Any
+from warnings import catch_warnings, simplefilter
 
 import numpy as np
 
@@ -89,10 +90,13 @@ def command(args: Arguments) -> int:
     arrays, unused = _arrays(args)
     plan, choice = _plan(args, [arrays[name] for name in "qkv"], output)
     started = perf_counter()
-    with progress_bar("checking heads", plan.problem.n_batch_heads) as report:
+    with progress_bar("checking heads", plan.problem.n_batch_heads) as report, catch_warnings(record=True) as caught:
+        simplefilter("default", RuntimeWarning)
         of_out, gradients = _verified(arrays, **choice, n_rows=args.rows, seed=args.seed, plan=plan, report=report)
     seconds, n_rows = perf_counter() - started, prod(plan.problem.lse_shape)
     passed, in_words = all((of_out, *gradients.values())), verdict(of_out, **gradients)
+    for warning in caught:
+        print_remark(f"warning: {warning.message}")
     for hint in hints_of_axes(plan.problem) if passed else ():  # a run with the same mistake passes
         print_remark(f"warning: {hint}")
     if passed and of_out.n_rows and of_out.ulps is None:
@@ -194,7 +198,7 @@ def _plan_of_job(args: Arguments, inputs: Any, choice: dict[str, Any]) -> Plan:
 
 def verification_json(verification: Verification) -> dict[str, object]:
     """Return the result of a verification as JSON values."""
-    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst", "hints"
+    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst", "slack", "hints"
     of_measure = "error", "bound", "plain_error", "worst"
     rounding = verification.rounding
     measures = {"relative": verification.relative} | ({"rounding": rounding} if rounding.worst else {})
@@ -207,7 +211,9 @@ def error_rows(verification: Verification) -> list[tuple[str, str]]:
     """Return the errors as table rows of names and values."""
     ulps = "" if verification.ulps is None else f" ({verification.ulps:.1f} ulp)"
     rounding = verification.rounding  # of 16-bit outputs
+    slack = f"up to {verification.slack:.2e}, which rounding of out and lse can explain"
     return [
+        *([("error not counted", slack)] if verification.slack else []),
         ("largest error", _described(verification.absolute, ulps)),
         ("relative to values", _described(verification.relative)),
         *([("relative to rounding", _described(rounding))] if rounding.worst else []),

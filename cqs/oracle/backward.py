@@ -66,7 +66,8 @@ class Evaluated:
         exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (due.exact, due.magnitudes, *due.plain))
         rounding = due.rounding and due.rounding.reshape(actual.shape)
         of_rows = None if levels is None else levels.reshape(*actual.shape[:-1], 1)
-        return judge_out(actual, exact, plain, magnitudes, rounding, of_rows)
+        found = judge_out(actual, exact, plain, magnitudes, rounding, of_rows)
+        return found if self.slack is None else replace(found, slack=_largest(self.slack), size=_largest(self.exact))
 
     def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
         """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""
@@ -88,6 +89,10 @@ def _squared(x: Floats) -> Floats:
 
 def _finite(x: Floats) -> Floats:
     return np.where(np.isfinite(x), x, 0)
+
+
+def _largest(x: Floats) -> float:
+    return float(abs(_finite(x.astype(np.float64))).max(initial=0))
 
 
 class _Softmax(NamedTuple):

@@ -137,6 +137,9 @@ class Judgement:
         Index of the first element that `n_lost` or `n_unlike` counts.
     wrong : array of bool, optional
         Which elements are wrong by any measure.
+    slack, size : float
+        From `verify_gradients`, else 0: the largest error that is not counted, since the rounding of `out` and `lse`
+        can explain it, and the largest magnitude in the float64 result.
     """
 
     absolute: Deviation
@@ -147,6 +150,8 @@ class Judgement:
     n_unlike: int
     first_broken: tuple[int, ...] | None = None
     wrong: Booleans | None = field(default=None, repr=False, compare=False)
+    slack: float = 0.0
+    size: float = 0.0
 
     @property
     def error(self) -> float:
@@ -284,7 +289,9 @@ def judge(
         unlike = undefined & (widened != exact) & ~(np.isnan(widened) & np.isnan(exact))
     broken = np.argwhere(lost | unlike)[:1].tolist()
     return Judgement(
-        **{name: deviation for name, (deviation, _) in measures.items()},
+        absolute=measures["absolute"][0],
+        relative=measures["relative"][0],
+        rounding=measures["rounding"][0],
         ulp=ulp,
         n_lost=int(lost.sum()),
         n_unlike=int(unlike.sum()),

@@ -77,6 +77,8 @@ def opened_result(name: str, x: Any, shape: tuple[int, ...], problem: AttentionP
         if dtype_name(result) not in allowed:
             if dtype_name(result) == "float32":
                 remedy = "if it was computed in float32, give the inputs in float32 as well"
+            elif dtype_name(result) == "float64":
+                remedy = f"convert it to {problem.accumulator_dtype}, or the inputs to float64"
             raise DTypeError.of(name, f"be of type {' or '.join(allowed)}", dtype_name(result), remedy)
         yield HeadReader(result)
 

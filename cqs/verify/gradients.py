@@ -17,6 +17,7 @@ import numpy as np
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.interrupts import restoring_settings
 from cqs.caching import lazy_property
+from cqs.caller_warnings import warn_caller
 from cqs.errors import OptionError
 from cqs.kernels.recomputed_weights import coarse_rows
 from cqs.masks import Mask
@@ -24,6 +25,7 @@ from cqs.oracle.backward import BackwardFormula, Evaluated
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.hints import hints_of_dtype
 from cqs.oracle.judging import Judgement, judged_by_few, levels_of
+from cqs.problem import dtype_name
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.sources.by_head import HeadReader
@@ -38,6 +40,7 @@ from cqs.verify.sample import Sample
 __all__ = ["verify_gradients"]
 
 _AREA = 1 << 18  # elements of a block of scores, queries or keys; the formula holds about a dozen
+_NOISE = 1e-9  # share of the slack below which a gradient is 0 but for rounding in float64, as with a single key
 
 _Judged = tuple[int, list[Judgement]]  # a number of rows, and what was found in them for each gradient
 
@@ -99,6 +102,12 @@ def verify_gradients(
         As `verify_rows` does; or if inputs are not finite; or if a log-sum-exp in float32 is beyond 8192 in size, as
         that of a row which a bias of -1e9 hides. It is then too coarse to give the weights.
 
+    Warns
+    -----
+    RuntimeWarning
+        If the check passes, but the rounding of a 16-bit `out` could explain errors as large as dq or dk themselves.
+        That happens if keys and values have a large offset, as uniform numbers between 0 and 1 have.
+
     Notes
     -----
     A key's gradients depend on the output and log-sum-exp of all queries. Computing those again would take as long as
@@ -138,7 +147,17 @@ def verify_gradients(
         (of_dq,) = _verified(backward.of_queries, 1, heads, sample.seed, after(len(heads)))
         of_dk, of_dv = _verified(backward.of_keys, 2, kv_heads, sample.seed, after(2 * len(heads)))
         hinted = backward.with_hints
-        return GradientVerification(hinted("dq", of_dq), hinted("dk", of_dk), hinted("dv", of_dv), of_out)
+        found = GradientVerification(hinted("dq", of_dq), hinted("dk", of_dk), hinted("dv", of_dv), of_out)
+        if found.passed and dtype_name(forward.out) in ("float16", "bfloat16"):
+            _warn_of_slack(dq=of_dq, dk=of_dk)
+        return found
+
+
+def _warn_of_slack(**gradients: Verification) -> None:
+    """Warn of gradients that are smaller than the errors that are not counted, so that zeros might pass as well."""
+    if names := [name for name, found in gradients.items() if _NOISE * found.slack < found.size <= found.slack]:
+        message = f"the check of {' and '.join(names)} says little: rounding `out` to 16 bits can explain errors as "
+        warn_caller(f"{message}large as the gradient; test with inputs of mean 0, such as those of `randn`")
 
 
 def _check_arguments(gradients: Any, lse: Any) -> None:
@@ -235,7 +254,8 @@ class _BackwardPass:
         lse = forward.lse[head][None, numbers, None]
         if (is_coarse := coarse_rows(lse) | coarse_rows(lse.astype(forward.problem.accumulator_dtype))).any():
             rule = "be small enough that weights follow from it"
-            remedy = "if a bias hides that row, use a mask; else try `cqs.testing.assert_exact_gradients`"
+            remedy = "a query that sees no key needs -inf; if a bias hides that row, use a mask; "
+            remedy += "else try `cqs.testing.assert_exact_gradients`"
             got = f"{lse[is_coarse][0]:.3g} at {(*head, int(numbers[is_coarse.ravel()][0]))}"
             raise OptionError.of("lse", rule, got, remedy)
         dlse = None if self.dlse is None else np.where(lse == -np.inf, 0, self.dlse[head][None, numbers, None])

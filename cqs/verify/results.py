@@ -94,5 +94,7 @@ def together(n_rows: int, judgements: Sequence[Judgement]) -> Verification:
         n_lost=sum(judgement.n_lost for judgement in judgements),
         n_unlike=sum(judgement.n_unlike for judgement in judgements),
         first_broken=next((judgement.first_broken for judgement in judgements if judgement.first_broken), None),
+        slack=max((judgement.slack for judgement in judgements), default=0.0),
+        size=max((judgement.size for judgement in judgements), default=0.0),
         n_rows=n_rows,
     )
