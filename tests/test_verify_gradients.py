@@ -256,20 +256,23 @@ def test_edges_of_keys_are_found_between_the_parts_that_are_searched(border: int
     assert edge_keys(mask, 1, 70_000).tolist() == [border - 1, border]
 
 
-def test_a_check_that_zeros_would_pass_gets_a_warning() -> None:
-    q, k, v, dout = np.random.default_rng(0).uniform(0.5, 1.5, (4, 1, 2048, 64)).astype(bfloat16)
-    out, lse = cqs.attention(q, k, v, return_lse=True)
+@pytest.mark.parametrize(("offset", "of_out"), [(0.5, bfloat16), (20, np.float32)])
+def test_a_check_that_zeros_would_pass_gets_a_warning(offset: float, of_out: Any) -> None:
+    q, k, v, dout = np.random.default_rng(0).random((4, 1, 2048, 64))
+    q, k, v, dout = (x.astype(bfloat16) for x in (q, k + offset, v + offset, dout))
+    out, lse = cqs.attention(q, k, v, out=np.empty(q.shape, of_out), return_lse=True)
     dq, dk, dv = cqs.attention_backward(dout, q, k, v, out, lse)
     with pytest.warns(RuntimeWarning, match="the check of dq.* says little: .* inputs of mean 0") as warned:
         found = verify_gradients((np.zeros_like(dq), dk, dv), dout, q, k, v, out, lse)
     assert found.passed
-    assert 0 < found.dq.size < found.dq.slack
+    assert (found.dq.passes_zeros, found.dv.passes_zeros) == (True, False)
     assert warned[0].filename == __file__
 
 
-@pytest.mark.parametrize("n_keys", [1, 2048])
-def test_centred_inputs_and_gradients_that_are_zero_get_no_warning(n_keys: int) -> None:
-    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 2048, 64)).astype(bfloat16)
+@pytest.mark.parametrize("dtype", [bfloat16, np.float32, np.float64])
+@pytest.mark.parametrize("n_keys", [1, 500])
+def test_centred_inputs_and_gradients_that_are_zero_get_no_warning(n_keys: int, dtype: Any) -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 500, 64)).astype(dtype)
     assert verify_gradients(**both_passes(q, k[:, :n_keys], v[:, :n_keys]))
 
 

@@ -18,6 +18,8 @@ from cqs.types import Floats, Integers
 
 __all__ = ["BackwardFormula", "Evaluated", "judge_gradients"]
 
+_NOISE = 1e-13  # share of its terms below which a gradient is 0 but for rounding in float64, as with a single key
+
 
 class _Evaluation(NamedTuple):
     """Queries, possibly changed by one unit in the last place, and where the scale is applied."""
@@ -66,8 +68,14 @@ class Evaluated:
         exact, magnitudes, *plain = (x.reshape(actual.shape) for x in (due.exact, due.magnitudes, *due.plain))
         rounding = due.rounding and due.rounding.reshape(actual.shape)
         of_rows = None if levels is None else levels.reshape(*actual.shape[:-1], 1)
-        found = judge_out(actual, exact, plain, magnitudes, rounding, of_rows)
-        return found if self.slack is None else replace(found, slack=_largest(self.slack), size=_largest(self.exact))
+        return judge_out(actual, exact, plain, magnitudes, rounding, of_rows)
+
+    def judged_with_zeros(self, actual: Floats, levels: Integers) -> Judgement:
+        """Do what `judged` does, and add how little that may say. There must be a `slack`."""
+        assert self.slack is not None
+        is_zero = _largest(self.exact) <= _NOISE * _largest(self.magnitudes)
+        passes_zeros = None if is_zero else self.judged(np.zeros_like(actual), levels).passed
+        return replace(self.judged(actual, levels), slack=_largest(self.slack), passes_zeros=passes_zeros)
 
     def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
         """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""

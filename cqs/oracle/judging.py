@@ -137,9 +137,11 @@ class Judgement:
         Index of the first element that `n_lost` or `n_unlike` counts.
     wrong : array of bool, optional
         Which elements are wrong by any measure.
-    slack, size : float
+    slack : float
         From `verify_gradients`, else 0: the largest error that is not counted, since the rounding of `out` and `lse`
-        can explain it, and the largest magnitude in the float64 result.
+        can explain it.
+    passes_zeros : bool or None
+        From `verify_gradients`: whether zeros would pass, too. None if zeros are right, or were not tried.
     """
 
     absolute: Deviation
@@ -151,7 +153,7 @@ class Judgement:
     first_broken: tuple[int, ...] | None = None
     wrong: Booleans | None = field(default=None, repr=False, compare=False)
     slack: float = 0.0
-    size: float = 0.0
+    passes_zeros: bool | None = None
 
     @property
     def error(self) -> float:

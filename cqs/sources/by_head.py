@@ -28,7 +28,6 @@ class HeadReader:
         self._whole, stored = whole, chunk_of(whole)
         self.chunk = stored or (1,) * (len(whole.shape) - 1)  # without the width
         self.shape = tuple(whole.shape[-2:])  # of a head
-        self.dtype = whole.dtype
         self._keeps = bool(stored) and prod((*self.chunk[:-1], *self.shape)) <= _MOST_KEPT
         self._kept: dict[Index, Floats] = {}
         self._put_aside: dict[Index, tuple[Integers, Floats]] = {}  # by the last `scan`

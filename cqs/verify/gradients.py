@@ -25,7 +25,6 @@ from cqs.oracle.backward import BackwardFormula, Evaluated
 from cqs.oracle.forward import EVALUATIONS
 from cqs.oracle.hints import hints_of_dtype
 from cqs.oracle.judging import Judgement, judged_by_few, levels_of
-from cqs.problem import dtype_name
 from cqs.schedule import Plan
 from cqs.scores import ALiBi, Relative
 from cqs.sources.by_head import HeadReader
@@ -40,7 +39,6 @@ from cqs.verify.sample import Sample
 __all__ = ["verify_gradients"]
 
 _AREA = 1 << 18  # elements of a block of scores, queries or keys; the formula holds about a dozen
-_NOISE = 1e-9  # share of the slack below which a gradient is 0 but for rounding in float64, as with a single key
 
 _Judged = tuple[int, list[Judgement]]  # a number of rows, and what was found in them for each gradient
 
@@ -105,8 +103,8 @@ def verify_gradients(
     Warns
     -----
     RuntimeWarning
-        If the check passes, but the rounding of a 16-bit `out` could explain errors as large as dq or dk themselves.
-        That happens if keys and values have a large offset, as uniform numbers between 0 and 1 have.
+        If the check passes, but would pass zeros in place of a gradient as well. That happens if keys and values have a
+        large offset; in bfloat16, that of uniform numbers between 0 and 1 can be enough.
 
     Notes
     -----
@@ -148,16 +146,10 @@ def verify_gradients(
         of_dk, of_dv = _verified(backward.of_keys, 2, kv_heads, sample.seed, after(2 * len(heads)))
         hinted = backward.with_hints
         found = GradientVerification(hinted("dq", of_dq), hinted("dk", of_dk), hinted("dv", of_dv), of_out)
-        if found.passed and dtype_name(forward.out) in ("float16", "bfloat16"):
-            _warn_of_slack(dq=of_dq, dk=of_dk)
-        return found
-
-
-def _warn_of_slack(**gradients: Verification) -> None:
-    """Warn of gradients that are smaller than the errors that are not counted, so that zeros might pass as well."""
-    if names := [name for name, found in gradients.items() if _NOISE * found.slack < found.size <= found.slack]:
-        message = f"the check of {' and '.join(names)} says little: rounding `out` to 16 bits can explain errors as "
-        warn_caller(f"{message}large as the gradient; test with inputs of mean 0, such as those of `randn`")
+    if found.passed and (names := [name for name in ("dq", "dk", "dv") if getattr(found, name).passes_zeros]):
+        message = f"the check of {' and '.join(names)} says little: zeros would pass, too, since rounding can explain "
+        warn_caller(f"{message}errors as large as the gradient; test with inputs of mean 0 and scores of moderate size")
+    return found
 
 
 def _check_arguments(gradients: Any, lse: Any) -> None:
@@ -284,7 +276,7 @@ class _BackwardPass:
             sums = list(map(add, sums, terms)) if sums else terms
             of_pairs = levels_of(queries.lse[0]) * np.broadcast_to(visible, (len(queries.numbers), len(keys.numbers)))
             levels = np.maximum(levels, of_pairs.max(axis=1 if wanted.start == 0 else 0, initial=0))
-        return [due.judged(x, levels) for due, x in zip(sums, given, strict=True)]
+        return [due.judged_with_zeros(x, levels) for due, x in zip(sums, given, strict=True)]
 
 
 def _finite(name: str, x: Floats) -> Floats:

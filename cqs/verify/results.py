@@ -95,6 +95,6 @@ def together(n_rows: int, judgements: Sequence[Judgement]) -> Verification:
         n_unlike=sum(judgement.n_unlike for judgement in judgements),
         first_broken=next((judgement.first_broken for judgement in judgements if judgement.first_broken), None),
         slack=max((judgement.slack for judgement in judgements), default=0.0),
-        size=max((judgement.size for judgement in judgements), default=0.0),
+        passes_zeros=min((x.passes_zeros for x in judgements if x.passes_zeros is not None), default=None),
         n_rows=n_rows,
     )
