@@ -9,12 +9,12 @@ from typing import Any, NamedTuple, Self, overload
 import numpy as np
 
 from cqs.backend.allocation import zeros
-from cqs.backend.arrays import is_cupy, is_of_jax, namespace_of, on_host, plain_arithmetic
+from cqs.backend.arrays import is_cupy, is_of_jax, namespace_of, on_host, other_library, plain_arithmetic
 from cqs.backend.cuda import arrays_device
 from cqs.backend.pytrees import register_pytree
 from cqs.caching import lazy_property
 from cqs.cuda import merge_rows
-from cqs.errors import DTypeError, OptionError, ShapeError
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.graphs import is_in_graph, untraced
 from cqs.problem import dtype_name
 from cqs.schedule.block_sizes import MERGE_BLOCK
@@ -247,6 +247,10 @@ def merge_into(xp: Namespace, totals: Sequence[Partial], parts: Sequence[Partial
         for total, part in zip(totals, parts, strict=True):
             merge_rows(total.out, total.lse, part.out, part.lse)
         return
+    for total, part in zip(totals, parts, strict=True):  # with JAX arrays, `*=` would leave the total as it is
+        if other := other_library(total.out, out=part.out, lse=part.lse, rest=part.rest):
+            rule, remedy = "be of the library of the sums that they are merged into", "convert their arrays first"
+            raise BackendError.of("partials", rule, other, remedy)
     if sum(prod(part.lse.shape) for part in parts) <= MERGE_ROWS:
         _merge_together(xp, totals, parts)
         return

@@ -7,7 +7,7 @@ from time import perf_counter
 import numpy as np
 from array_api_compat import is_array_api_obj
 
-from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, namespace_of, plain_arithmetic
+from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, is_of_jax, namespace_of, plain_arithmetic
 from cqs.checks import check_listener
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, TileError
 from cqs.events import BytesWritten, Emit, ResultMerged
@@ -42,8 +42,8 @@ class Tiler:
         dtype is used as the accumulator itself. It is overwritten at once, so it must not be an input of the workers.
         An `Output` gets each row once, when it is complete.
     sink_logits : array, `(*B, H, 1)`, optional
-        Attention-sink logits, which take part in every softmax and have no value. Required if the plan was made with
-        them.
+        Attention-sink logits, which take part in every softmax and have no value: of the library of `out`, or of JAX
+        for NumPy. Required if the plan was made with them.
     emit : function, optional
         Function that is called with every `cqs.events.Event`.
     keeps_rest : bool
@@ -75,8 +75,6 @@ class Tiler:
             remedy = "the plan was made with them" if sink_logits is None else "the plan was made without them"
             raise OptionError.of("sink_logits", rule, "none" if sink_logits is None else "some", remedy)
         problem = plan.problem
-        if sink_logits is not None:
-            _check_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1))
         self._output, self._finished = _as_output(out), None
         if isinstance(self._output, ArrayOutput):
             if not self._output.is_new:
@@ -86,6 +84,8 @@ class Tiler:
             check_output(self._output, problem)
             like = np.empty(0)
         xp = namespace_of(out=like)
+        if sink_logits is not None:
+            sink_logits = _checked_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1), like)
         dtype = dtype_of(xp, problem.accumulator_dtype)
         self._plan, self._signature = plan, problem.signature
         self._xp = xp
@@ -120,13 +120,16 @@ class Tiler:
         DTypeError
             If a partial result is not in the accumulators' dtype, and would lose digits unnoticed.
         BackendError
-            If the results are NumPy arrays, and `out` is of another library.
+            If the results are NumPy arrays, and `out` is of another library; or if they have to be merged with sums of
+            another library. No more results are accepted after that.
         OutputError
             If rows cannot be written.
         """
         if not isinstance(result, TaskResult):
             remedy = "give what `Worker.run` returns for a task of the plan"
             raise TileError.of("result", "be a `TaskResult`", type(result).__name__, remedy)
+        if not isinstance(result.task, Task):
+            raise TileError.of("result.task", "be a `Task`", type(result.task).__name__, "as in `plan.task(index)`")
         with plain_arithmetic():
             self._results.add(result, self._merge, self._check)
 
@@ -277,6 +280,9 @@ class Tiler:
             raise TileError(f"task {task.index} has {len(strips)} strips, but {len(result.partials)} results came")
 
     def _check_partial(self, strip: Strip, partial: Partial, rows: tuple[int, ...]) -> None:
+        if not isinstance(partial, Partial):
+            remedy = "as in `Partial(out, lse)`"
+            raise TileError.of("result.partials", "each be a `Partial`", type(partial).__name__, remedy)
         if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
             remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
             raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)
@@ -304,11 +310,13 @@ def _as_output(out: Array | Output) -> Output:
     return ArrayOutput(out)
 
 
-def _check_sink_logits(logits: Array, shape: tuple[int, ...]) -> None:
-    namespace_of(sink_logits=logits)  # raises unless they are an array
+def _checked_sink_logits(logits: Array, shape: tuple[int, ...], like: Array) -> Array:
+    logits = np.asarray(logits) if is_of_jax(logits) else logits  # as a `Worker` views its inputs
+    namespace_of(out=like, sink_logits=logits)  # raises unless they are an array of the same library
     if tuple(logits.shape) != shape:
         got, remedy = f"shape {tuple(logits.shape)}", "broadcast `logits[..., None]` to that shape"
         raise ShapeError.of("sink_logits", f"be (*B, H, 1) = {shape}", got, remedy)
+    return logits
 
 
 def _brought_bytes(plan: Plan) -> int:

@@ -6,9 +6,8 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 import numpy as np
-from array_api_compat import is_jax_array
 
-from cqs.backend.arrays import namespace_of, plain_arithmetic
+from cqs.backend.arrays import is_of_jax, namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.dlpack import borrowed
 from cqs.backend.interrupts import restoring_settings
@@ -130,7 +129,7 @@ class Worker:
             raise OptionError.of("scores", rule, got, "give the same options to `Scores.of` and to `cqs.plan`")
         kernel = KERNELS[plan.setting.kernel]
         # a subclass may read in other ways
-        if type(source) is ArraySource and (plan.setting.has_own_threads or is_jax_array(like_of(source.q))):
+        if type(source) is ArraySource and (plan.setting.has_own_threads or is_of_jax(like_of(source.q))):
             arrays = {name: like_of(getattr(source, name)) for name in "qkv"}
             bias = None if scores is None else numbers_of(scores.bias)
             bias = None if isinstance(bias, np.ndarray) else bias

@@ -11,11 +11,13 @@ import pytest
 from problems import ON_NUMPY
 
 import cqs
+from cqs.engines import LocalEngine
 from cqs.errors import BackendError, OptionError, TileError
 from cqs.kernels import KERNELS
 from cqs.masks import Causal, Mask, SlidingWindow
 from cqs.schedule import Bundle, Strip, Task, group
-from cqs.testing import assert_exact
+from cqs.sources import NpyOutput
+from cqs.testing import assert_exact, assert_exact_gradients
 from cqs.trace import TraceFile
 
 N = 120
@@ -165,18 +167,52 @@ def test_a_kernel_is_told_what_it_must_return(name: str, options: dict, monkeypa
         cqs.attention(x, x, x, kernel="mine", **options)
 
 
-@pytest.mark.parametrize("library", ["jax.numpy", "torch", "array_api_strict"])
+def converted(result: cqs.TaskResult, library: str, names: str = "out lse rest") -> cqs.TaskResult:
+    xp = pytest.importorskip(library)
+    partials = [replace(x, **{n: xp.asarray(getattr(x, n).copy()) for n in names.split()}) for x in result.partials]
+    return replace(result, partials=partials)
+
+
+@pytest.mark.parametrize("library", ["jax.numpy", "torch"])
 @pytest.mark.parametrize("name", ["out", "lse", "rest"])
-def test_the_tiler_refuses_results_of_another_library(name: str, library: str) -> None:
+def test_results_of_another_library_are_not_merged_into_the_output(name: str, library: str) -> None:
     """Those of JAX gave wrong numbers: `view *= weights` makes a new array, and leaves the output as it is."""
-    xp, plan = pytest.importorskip(library), cqs.plan(X, X, X, workers=3)
+    plan = cqs.plan(X, X, X, workers=3)
     worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(X, X, X)), cqs.Tiler(plan, np.empty_like(X))
-    for result in map(worker.run, plan.tasks()):
-        partials = [replace(x, **{name: xp.asarray(getattr(x, name).copy())}) for x in result.partials]
-        with pytest.raises(BackendError, match=f"of the library of `out`, got {library.partition('.')[0]}; convert"):
-            tiler.add(replace(result, partials=partials))
-        tiler.add(result)
-    assert_exact(tiler.result().out, X, X, X)
+    tiler.add(worker.run(plan.task(0)))
+    with pytest.raises(BackendError, match=f"of the library of the sums .*, got {library.partition('.')[0]}; convert"):
+        tiler.add(converted(worker.run(plan.task(1)), library, name))
+
+
+def test_parts_of_another_library_are_not_joined() -> None:
+    plan = cqs.plan(X, X, X, workers=1)
+    worker = cqs.Worker.of(plan, cqs.ArraySource(X, X, X))
+    first, *others = map(worker.run, cqs.divide(plan.task(0), workers=3))
+    with pytest.raises(BackendError, match="of the library of the sums"):
+        worker.join(plan.task(0), [first, *(converted(x, "jax.numpy") for x in others)])
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_results_of_another_library_may_go_to_a_file(workers: int, tmp_path: Path) -> None:
+    x = pytest.importorskip("torch").tensor(X)
+    plan = cqs.plan(x, x, x, workers=workers, kernel="blockwise")
+    tiler = cqs.Tiler(plan, NpyOutput.create(tmp_path / "out.npy", X.shape, X.dtype))
+    for task in plan.tasks():
+        tiler.add(cqs.Worker.of(plan, cqs.ArraySource(x, x, x)).run(task))
+    tiler.result()
+    assert_exact(np.load(tmp_path / "out.npy"), X, X, X)
+
+
+def test_an_engine_may_return_gradients_as_arrays_of_jax() -> None:
+    jnp = pytest.importorskip("jax.numpy")
+
+    class Converting(LocalEngine):
+        def run(self, plan: Any, worker: Any, accept: Any) -> None:
+            super().run(plan, worker, lambda x: accept(replace(x, queries=list(map(jnp.asarray, x.queries)))))
+
+    results = cqs.attention(X, X, X, return_lse=True)
+    found = cqs.attention_backward(X, X, X, X, *results, workers=3, engine=Converting(1))
+    assert_exact_gradients(found, X, X, X, X)
 
 
 def test_the_tiler_says_what_a_result_is_made_of() -> None:
@@ -191,10 +227,10 @@ def test_the_tiler_says_what_a_result_is_made_of() -> None:
 @pytest.mark.parametrize("kernel", ["blockwise", "reference"])
 def test_a_worker_views_arrays_of_jax_for_any_kernel(kernel: str) -> None:
     x = pytest.importorskip("jax.numpy").asarray(X)
-    plan = cqs.plan(x, x, x, workers=3, is_causal=True, kernel=kernel)
+    plan = cqs.plan(x, x, x, workers=3, is_causal=True, kernel=kernel, sink_logits=x[:, 0, 0])
     with pytest.raises(OptionError, match="those of JAX never are: give one of NumPy"):
-        cqs.Tiler(plan, x)
-    worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(x, x, x)), cqs.Tiler(plan, np.empty_like(X))
+        cqs.Tiler(plan, x, x[:, 0, :1])
+    worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(x, x, x)), cqs.Tiler(plan, np.empty_like(X), x[:, 0, :1])
     for task in plan.tasks():
         tiler.add(worker.run(task))
-    assert_exact(tiler.result().out, X, X, X, is_causal=True)
+    assert_exact(tiler.result().out, X, X, X, is_causal=True, sink_logits=X[:, 0, 0])

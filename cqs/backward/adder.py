@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from operator import iadd
 
 import numpy as np
 
@@ -115,7 +114,7 @@ class GradientAdder:
 
     def _sum_rows(self, result: GradientResult) -> None:
         task = result.task
-        add = partial(by_rows, iadd, threads=self._idle_after(task))
+        add = partial(by_rows, _add, threads=self._idle_after(task))
         sums = self._sums = self._sums or self._new_sums(task.heads)
         for strip, dq in zip(task.strips, result.queries, strict=True):
             add(sums.dq[..., strip.query.start : strip.query.stop, :], dq)
@@ -147,6 +146,13 @@ class GradientAdder:
             if task.index < (end := end + n_tasks):
                 return setting.threads - setting.threads // at_once * (min(end - task.index, at_once) - 1)
         raise AssertionError("the task is one of the plan")
+
+
+def _add(total: Array, part: Array) -> None:
+    summed = total
+    summed += part
+    if summed is not total:  # NumPy leaves that to JAX, which makes a new array
+        total[...] = summed
 
 
 class _BiasAdder:

@@ -4,10 +4,9 @@ from dataclasses import dataclass, field, replace
 from math import inf, prod
 
 import numpy as np
-from array_api_compat import is_jax_array
 
 from cqs.backend.allocation import empty
-from cqs.backend.arrays import can_replace, dtype_of, is_on_gpu, is_writeable, namespace_of
+from cqs.backend.arrays import can_replace, dtype_of, is_of_jax, is_on_gpu, is_writeable, namespace_of
 from cqs.backend.views import may_overlap, overlaps_itself
 from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
@@ -143,7 +142,7 @@ def check_out(out: Array, problem: AttentionProblem, **inputs: Array) -> None:
 def check_writeable(out: Array, name: str = "out") -> None:
     """Refuse an array that is read-only, or whose elements share memory, by an `OptionError`."""
     if not is_writeable(out):
-        remedy = "those of JAX never are: give one of NumPy" if is_jax_array(out) else "copy it first"
+        remedy = "those of JAX never are: give one of NumPy" if is_of_jax(out) else "copy it first"
         raise OptionError.of(name, "be writeable", "a read-only array", remedy)
     if overlaps_itself(out):
         raise OptionError.of(name, "not have elements that share memory", "overlapping strides", "allocate another")
