@@ -7,8 +7,8 @@ There are three parts:
 
 - resident: bfloat16 arrays on the device, 16 heads.
 - host: causal attention on float16 arrays in host memory, under budgets of device memory. The rate is compared with
-  that of arrays on the device, and with stream-cqsa under the same budget; where all fits, that calls torch's
-  attention. The share of copying that overlaps with computing is shown.
+  that of arrays on the device, and under the smallest and the largest budget with stream-cqsa, which calls torch's
+  attention where all fits. The share of copying that overlaps with computing is shown.
 - float: float32 and float64 arrays on the device.
 
 Contestants take turns, and times are medians. If the arrays are on the device, its own clock is used. A contestant that
@@ -48,7 +48,7 @@ WORKERS = (1, 7, 31, 133)
 BUDGETS = (2, 8, 32)  # GiB
 PARTS = ("resident", "host", "float")
 _EVEN = 4123  # tokens; the least common multiple of 7, 31 and 133
-_TYPICAL_FLOPS, _LONG, _CONTESTANTS = 3e14, 20, 7  # to estimate durations: FLOP/s, seconds of a long run, contestants
+_TYPICAL_FLOPS, _LONG, _CONTESTANTS = 3e14, 20, 6  # to estimate durations: FLOP/s, seconds of a long run, contestants
 _MOST_DRAWN = 1 << 24  # random numbers; longer arrays repeat them
 _NO_TORCH = "torch with CUDA is not installed"
 
@@ -304,8 +304,9 @@ def on_host(case: Case) -> Iterator[tuple[str, Contestant]]:
             return {"strategy": plan.strategy, "workers": plan.workers} | moved
 
         yield f"cqs {gib} GiB", Contestant(run, is_on_device=False, note=note)
-        peer = partial(_stream_cqsa, (q, k, v), case.is_causal, options["memory"])
-        yield f"stream-cqsa {gib} GiB", Contestant(peer, is_on_device=False)
+        if gib in (min(BUDGETS), max(BUDGETS)):  # with all, the longest case would not fit into a run
+            peer = partial(_stream_cqsa, (q, k, v), case.is_causal, options["memory"])
+            yield f"stream-cqsa {gib} GiB", Contestant(peer, is_on_device=False)
 
 
 def targets(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -86,6 +86,7 @@ def test_stream_cqsa_is_compared_under_the_same_budget(benchmark: ModuleType, mo
     monkeypatch.setitem(sys.modules, "stream_cqsa", SimpleNamespace(attention=attention))
     monkeypatch.setattr(benchmark, "_torch", lambda: SimpleNamespace(from_numpy=lambda x: x))
     monkeypatch.setattr(benchmark, "give_back_memory", lambda: None)
+    monkeypatch.setattr(benchmark, "BUDGETS", (0.01, 0.05, 0.1))
     rows = benchmark.measure(benchmark.Case("host", 2, 32, 64, "float16", True), 1)
     assert budgets == ["0.01GiB", "0.1GiB"] * 2
     seconds = {row["name"]: row["seconds"] for row in rows}
@@ -162,7 +163,7 @@ def test_what_is_long_is_even_for_every_number_of_workers(benchmark: ModuleType)
     assert len(sizes) == 6
     assert all(n % W == 0 for n in sizes for W in (1, 7, 31, 133))
     long = next(case for case in benchmark.cases(["host"], 1 << 22, 1 << 22 >> 2) if case.n_tokens == 1 << 22)
-    assert 100 < long.least_seconds < 450  # the default of `--seconds`
+    assert 100 < long.least_seconds < 400
     small = benchmark.Case("host", 2, 100, 8, "bfloat16", True).numbers(3)
     assert (small.shape, small.dtype.name) == ((2, 100, 8), "bfloat16")
 
