@@ -120,8 +120,8 @@ class Tiler:
         DTypeError
             If a partial result is not in the accumulators' dtype, and would lose digits unnoticed.
         BackendError
-            If the results are NumPy arrays, and `out` is of another library; or if they have to be merged with sums of
-            another library. No more results are accepted after that.
+            If the results are NumPy arrays, and `out` is of another library. Also if they have to be merged with sums
+            of another library; since that fails while merging, no more results are accepted then.
         OutputError
             If rows cannot be written.
         """

@@ -176,7 +176,7 @@ def converted(result: cqs.TaskResult, library: str, names: str = "out lse rest")
 @pytest.mark.parametrize("library", ["jax.numpy", "torch"])
 @pytest.mark.parametrize("name", ["out", "lse", "rest"])
 def test_results_of_another_library_are_not_merged_into_the_output(name: str, library: str) -> None:
-    """Those of JAX gave wrong numbers: `view *= weights` makes a new array, and leaves the output as it is."""
+    """Those of JAX would give wrong numbers: `view *= weights` makes a new array, and leaves the output as it is."""
     plan = cqs.plan(X, X, X, workers=3)
     worker, tiler = cqs.Worker.of(plan, cqs.ArraySource(X, X, X)), cqs.Tiler(plan, np.empty_like(X))
     tiler.add(worker.run(plan.task(0)))
