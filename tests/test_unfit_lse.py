@@ -9,7 +9,7 @@ import pytest
 
 import cqs
 from cqs.errors import OptionError
-from cqs.masks import SlidingWindow
+from cqs.masks import Causal, Documents, SlidingWindow
 from cqs.scores import ALiBi
 
 Arrays = tuple[np.ndarray, np.ndarray, np.ndarray]
@@ -22,6 +22,9 @@ CAUSAL = {"is_causal": True}
     [
         (CAUSAL, {}),
         ({"mask": SlidingWindow(3)}, {}),
+        ({"mask": SlidingWindow(200)}, CAUSAL),
+        ({"mask": Documents([100, 200]) & Causal()}, CAUSAL),
+        ({"mask": np.arange(300)[None] < 256}, {}),  # only the last block of keys is hidden
         (CAUSAL | {"scale": 0.1}, CAUSAL),
         (CAUSAL | {"softcap": 1.0}, CAUSAL),
         (CAUSAL | {"bias": ALiBi.standard(4)}, CAUSAL),
@@ -35,6 +38,23 @@ def test_a_forgotten_option_gets_a_warning_at_the_line_of_the_call(
     with pytest.warns(RuntimeWarning, match=UNFIT) as warned:
         cqs.attention_backward(out, *qkv, out, lse, **backward)
     assert [x.filename for x in warned] == [__file__]
+
+
+def test_a_forgotten_window_gets_a_warning_for_real_activations(real_qkv: Arrays) -> None:
+    q, k, v = (x[:1].astype(np.float32) for x in real_qkv)
+    out, lse = cqs.attention(q, k, v, mask=SlidingWindow(2048), return_lse=True)
+    with pytest.raises(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(out, q, k, v, out, lse, is_causal=True)
+
+
+@pytest.mark.parametrize("is_causal", [False, True])
+@pytest.mark.parametrize(("n_queries", "n_keys"), [(1, 300), (3, 300), (6, 300), (300, 5), (257, 300), (300, 257)])
+def test_the_options_of_the_forward_pass_get_no_warning(
+    qkv: Arrays, n_queries: int, n_keys: int, is_causal: bool
+) -> None:
+    q, k, v = qkv[0][:, :n_queries], qkv[1][:, :n_keys], qkv[2][:, :n_keys]
+    out, lse = cqs.attention(q, k, v, is_causal=is_causal, return_lse=True)
+    cqs.attention_backward(out, q, k, v, out, lse, is_causal=is_causal)
 
 
 def test_the_line_is_the_callers_where_pytorch_wraps_the_call(qkv: Arrays) -> None:

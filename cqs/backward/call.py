@@ -202,9 +202,9 @@ def attention_backward(
     Warns
     -----
     RuntimeWarning
-        If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal`. Only the first 16 queries
-        and keys of the first head are looked at, and only in calls without `mask`, `softcap`, `bias` and `score_mod`.
-        q and k must be .npy files, or in main memory and computed as NumPy arrays.
+        If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal` or window. Only four
+        queries at each end of the first head are looked at, with at most 16 T keys, and only in calls without `mask`,
+        `softcap`, `bias` and `score_mod`. q and k must be .npy files, or in main memory and computed as NumPy arrays.
 
     Notes
     -----
