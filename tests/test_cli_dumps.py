@@ -295,4 +295,6 @@ def test_gradients_below_the_errors_that_are_not_counted_get_a_warning(cli: Run)
     assert code == 0
     assert "dq, error not counted" in printed
     assert remarks.startswith("cqs: warning: the check of dq")
-    assert json.loads(cli("verify dump.safetensors --json")[1])["dq"]["slack"] > abs(dq).max()
+    found = json.loads(cli("verify dump.safetensors --json")[1])
+    assert found["dq"]["slack"] > abs(dq).max()
+    assert (found["dq"]["passes_zeros"], found["dv"]["passes_zeros"]) == (True, False)
