@@ -201,6 +201,15 @@ def test_a_head_that_is_not_finite_costs_others_nothing(qkv: Arrays, workers: in
     assert np.isfinite(one.dbias[:2]).all()
 
 
+@pytest.mark.parametrize(("n_queries", "n_keys"), [(0, 0), (0, 1), (1, 0)])
+def test_no_pairs_may_have_an_empty_table(n_queries: int, n_keys: int) -> None:
+    q, k = (np.zeros((1, n, 8), np.float32) for n in (n_queries, n_keys))
+    bias = Relative(np.zeros((1, 0), np.float32))
+    out, lse = cqs.attention(q, k, k, bias=bias, return_lse=True)
+    gradients = cqs.attention_backward(q, q, k, k, out, lse, bias=bias, return_dbias=True)
+    assert_exact_gradients(gradients, q, q, k, k, bias=bias)
+
+
 @pytest.mark.parametrize("lead", [(), (4,), (3, 1)], ids=str)
 def test_torch_learns_it(lead: tuple[int, ...]) -> None:
     torch = pytest.importorskip("torch")

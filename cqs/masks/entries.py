@@ -60,7 +60,8 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
             values = values.tolist()
         except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
             rule = "be numbers that are known"
-            remedy = "masks take one traced array, but no list of them; inside `torch.vmap`, give a tensor of bool"
+            remedy = "masks take one traced array, but no list of them, and `ALiBi` takes none: use `Relative`; "
+            remedy += "inside `torch.vmap`, give a mask as a tensor of bool"
             raise OptionError.of(name, rule, type(values).__name__, remedy) from None
     if isinstance(values, (Mapping, Set)):
         remedy = "give a list in the right order, as in `list(counts.values())`"

@@ -325,7 +325,8 @@ def _summed(dscores: Floats, shape: tuple[int, ...], is_relative: bool) -> Float
     *batch, G, shared, T, S = dscores.shape
     terms: Floats = dscores.reshape(*batch, G * shared, T, S)
     if is_relative:
-        terms = np.stack([terms.trace(n, -2, -1) for n in range(1 - T, S)], axis=-1)
+        diagonals = [terms.trace(n, -2, -1) for n in range(1 - T, S)]
+        terms = np.stack(diagonals, axis=-1) if diagonals else terms.reshape(*terms.shape[:-2], 0)
     shape = (*[1] * (terms.ndim - len(shape)), *shape)
     summed: Floats = terms.sum(tuple(i for i, n in enumerate(shape) if n == 1), keepdims=True)
     return summed

@@ -128,6 +128,7 @@ class Scores:
         if isinstance(bias, ALiBi | Relative) and not problem.mask.is_aligned:
             rule = "not depend on distances if documents lie at other positions among the keys"
             remedy = "give the distances within each document as `score_mod`"
+            remedy += "; if positions are those of one sequence, as in ring attention, give the mask as `Ranges`"
             raise OptionError.of("bias", rule, type(bias).__name__, remedy)
         if score_mod is not None:
             like = like if computed is None else computed
