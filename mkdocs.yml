@@ -69,6 +69,7 @@ nav:
       - Kernel regression: how-to/kernel-regression.md
       - GPUs: how-to/gpu.md
       - Several machines: how-to/several-machines.md
+      - Ring attention: how-to/ring-attention.md
       - Resume a run, and share it: how-to/jobs.md
       - Gradients: how-to/gradients.md
       - Check a result: how-to/check-a-result.md

@@ -81,7 +81,7 @@ class Partial:
 
     @classmethod
     def empty(cls, xp: Namespace, out_shape: tuple[int, ...], dtype: DType, device: object = None) -> Self:
-        """Return the identity of `merge`: no key was seen, so out is 0 and lse is -inf."""
+        """Return the identity of `merge`, in float32 or float64: no key was seen, so out is 0 and lse is -inf."""
         return cls(
             zeros(xp, out_shape, dtype, device),
             xp.full(out_shape[:-1], -xp.inf, dtype=dtype, device=device),
@@ -181,7 +181,8 @@ def merge(a: Partial, b: Partial) -> Partial:
     Parameters
     ----------
     a, b : Partial
-        Partial results with arrays of the same library and shapes. `out` may have fewer bits than `lse`.
+        Partial results with arrays of the same library and shapes. `out` may have fewer bits than `lse`. A query that
+        saw no key must have output 0 and log-sum-exp -inf. Only one of the two may include sink logits.
 
     Returns
     -------
