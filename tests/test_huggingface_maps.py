@@ -75,6 +75,8 @@ def test_a_model_that_does_not_use_cqs_is_an_error(model) -> None:
     model.set_attn_implementation("cqs")
     with pytest.raises(ZeroDivisionError), cqs.huggingface.attention_maps(model):  # its own error is shown
         _ = 1 / 0
+    with pytest.raises(BackendError, match="got a switch to 'eager'; Whisper"), cqs.huggingface.attention_maps(model):
+        model.set_attn_implementation("eager")
 
 
 def test_recorders_may_be_nested(model) -> None:

@@ -357,6 +357,16 @@ def test_padding_of_another_shape_is_refused_by_its_name(shape: tuple[int, ...])
         mask_of(batch_size=3, q_length=6, kv_length=6, mask_function=function, attention_mask=padding)
 
 
+@pytest.mark.parametrize("n_keys", [4, 8])
+def test_padding_of_another_length_is_refused_by_its_name(n_keys: int) -> None:
+    padding = torch.ones(3, n_keys, dtype=torch.bool).tril(2)
+    function = transformers.masking_utils.bidirectional_mask_function
+    mask = mask_of(batch_size=3, q_length=6, kv_length=n_keys, mask_function=function, attention_mask=padding)
+    attend, x = transformers.AttentionInterface()["cqs"], torch.zeros(3, 2, 6, 4)
+    with pytest.raises(ShapeError, match=f"`attention_mask` must have a column for each of the 6 keys, got {n_keys}"):
+        attend(torch.nn.Module(), x, x, x, mask)
+
+
 def test_padding_of_several_texts_is_refused_by_a_layer_that_has_one() -> None:
     padding, function = torch.ones(3, 6, dtype=torch.bool).tril(3), transformers.masking_utils.causal_mask_function
     mask = mask_of(batch_size=1, q_length=6, kv_length=6, mask_function=function, attention_mask=padding)

@@ -65,11 +65,8 @@ def attention_maps(
     if not hasattr(model, "named_modules"):
         raise BackendError.of("model", "be a PyTorch module", type(model).__name__, "give the model itself")
     names = {module: name for name, module in model.named_modules()}
-    selected = {
-        str(getattr(module.config, "_attn_implementation", None)) for module in names if hasattr(module, "config")
-    }
-    if selected and selected.isdisjoint(implementations):
-        raise _unused(" and ".join(map(repr, sorted(selected))))
+    if others := _other_implementations(names):
+        raise _unused(others)
     maps: list[tuple[str, Array]] = []
     rows, columns = (list(x) if isinstance(x, Iterator) else x for x in (rows, columns))  # every layer reads them
 
@@ -83,8 +80,17 @@ def attention_maps(
         yield maps
     finally:
         _recorders.remove(record)
+    if not maps and (others := _other_implementations(names)):
+        remedy = "Whisper switches itself for word timestamps; leave those out, and set the implementation again"
+        raise BackendError.of("model", "keep using cqs for its attention", f"a switch to {others}", remedy)
     if not maps:
         raise _unused("no layer that did")
+
+
+def _other_implementations(modules: Iterable[Any]) -> str:
+    """Return the implementations of attention that the modules are set to, in words; nothing if one of them is cqs."""
+    selected = {str(getattr(x.config, "_attn_implementation", None)) for x in modules if hasattr(x, "config")}
+    return " and ".join(map(repr, sorted(selected))) if selected.isdisjoint(implementations) else ""
 
 
 def _unused(got: str) -> BackendError:

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from cqs.backend.arrays import may_have_derivative
+from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.broadcasting import broadcasts
 from cqs.errors import ShapeError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
@@ -16,7 +16,7 @@ from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
 from cqs.types import Array, Integers
 
-__all__ = ["carried", "check_batch", "mask_of", "without_blind_rows"]
+__all__ = ["carried", "check_fit", "mask_of", "without_blind_rows"]
 
 _ALL = 2**60  # more keys than there can be on one side of a query
 _MOST_PAIRS = 1 << 22  # of all batch entries, for which an unknown function is evaluated at a time
@@ -128,10 +128,13 @@ def _check_padding(attention_mask: Array, batch_size: int) -> None:
         raise _padding_error(batch_size, f"shape {shape}")
 
 
-def check_batch(mask: Mask | Array | None, batch_size: int) -> None:
-    """Raise a `ShapeError` if a rule does not fit the batch of a layer, which `_check_padding` does not yet know."""
+def check_fit(mask: Mask | Array | None, batch_size: int, n_keys: int) -> None:
+    """Raise a `ShapeError` if a mask does not fit the sizes of a layer, which `_check_padding` does not yet know."""
     if isinstance(mask, Mask) and not broadcasts(mask.lead[:-1], (batch_size,)):
         raise _padding_error(batch_size, f"{mask.lead[0]} rows")
+    if is_tensor(mask) and not broadcasts((shape := cast("Array", mask).shape)[-1:], (n_keys,)):
+        rule, remedy = f"have a column for each of the {n_keys} keys", "give that of the tokenizer for this batch"
+        raise ShapeError.of("attention_mask", rule, shape[-1], remedy)
 
 
 def _padding_error(batch_size: int, got: str) -> ShapeError:
