@@ -12,7 +12,7 @@ import pytest
 import cqs
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError
 from cqs.masks import Blocks, Dense, KeyLengths, Predicate, SlidingWindow
-from cqs.scores import ALiBi, Relative
+from cqs.scores import Relative
 from cqs.testing import assert_exact, assert_exact_gradients
 
 jax = pytest.importorskip("jax")
@@ -356,19 +356,12 @@ def test_what_is_no_array_of_jax_is_refused_without_jax() -> None:
     assert said.split()[-1] == "False"  # JAX was not imported, so the message is the same if it is missing
 
 
-def test_no_tokens_have_an_empty_table() -> None:
-    x, table = jnp.zeros((1, 0, 8)), jnp.zeros((1, 0))
-    assert jax.grad(lambda table: cqs.jax.attention(x, x, x, bias=Relative(table)).sum())(table).shape == (1, 0)
-
-
 def test_numbers_that_are_traced_are_refused(arrays: Arrays) -> None:
     q, k, v = given(arrays)
     with pytest.raises(OptionError, match=r"`scale` must be a number that is known, .*multiply q by it"):
         jax.jit(lambda scale: cqs.jax.attention(q, k, v, scale=scale))(0.5)
     with pytest.raises(OptionError, match=r"`lengths\[0\]` must be numbers that are known, .* but no list of them"):
         jax.jit(lambda n: cqs.jax.attention(q, k, v, mask=KeyLengths([n, S])))(50)
-    with pytest.raises(OptionError, match=r"`offset` must be numbers that are known, .*use `Relative`"):
-        jax.jit(lambda n: cqs.jax.attention(q, k, v, bias=ALiBi.standard(q.shape[-3], n)))(50)
     with pytest.raises(BackendError, match="`mask` must hold numbers, got a value that JAX traces; call `cqs"):
         jax.jit(lambda seen: cqs.attention(q, k, v, mask=Blocks(seen, 40)))(jnp.ones((2, 2), bool))
 

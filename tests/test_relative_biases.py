@@ -21,7 +21,7 @@ from cqs.engines import ExecutorEngine, LocalEngine
 from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Dense, Documents, Mask, SlidingWindow
 from cqs.schedule import call_shape
-from cqs.scores import Relative, Scores
+from cqs.scores import ALiBi, Relative, Scores
 from cqs.testing import assert_exact, assert_exact_gradients
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
@@ -208,6 +208,21 @@ def test_no_pairs_may_have_an_empty_table(n_queries: int, n_keys: int) -> None:
     out, lse = cqs.attention(q, k, k, bias=bias, return_lse=True)
     gradients = cqs.attention_backward(q, q, k, k, out, lse, bias=bias, return_dbias=True)
     assert_exact_gradients(gradients, q, q, k, k, bias=bias)
+
+
+def test_it_is_the_remedy_for_alibi_with_a_traced_offset(qkv: Arrays) -> None:
+    jax = pytest.importorskip("jax")
+    q, k, v = (jax.numpy.asarray(x[:1, :20]) for x in qkv)
+    with pytest.raises(OptionError, match=r"`offset` must be numbers that are known, .*use `Relative`"):
+        jax.jit(lambda n: cqs.jax.attention(q, k, v, bias=ALiBi([0.5], n)))(7)
+    out = jax.jit(lambda n: cqs.jax.attention(q, k, v, bias=Relative(-0.5 * abs(n - jax.numpy.arange(-19.0, 20)))))(7)
+    assert_exact(out, q, k, v, bias=ALiBi([0.5], 7))
+
+
+def test_jax_takes_an_empty_table() -> None:
+    jax = pytest.importorskip("jax")
+    x, table = jax.numpy.zeros((1, 0, 8)), jax.numpy.zeros((1, 0))
+    assert jax.grad(lambda table: cqs.jax.attention(x, x, x, bias=Relative(table)).sum())(table).shape == (1, 0)
 
 
 @pytest.mark.parametrize("lead", [(), (4,), (3, 1)], ids=str)
