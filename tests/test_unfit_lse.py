@@ -9,7 +9,7 @@ import pytest
 
 import cqs
 from cqs.errors import OptionError
-from cqs.masks import Causal, Documents, SlidingWindow
+from cqs.masks import Causal, Documents, KeyLengths, SlidingWindow
 from cqs.scores import ALiBi
 
 Arrays = tuple[np.ndarray, np.ndarray, np.ndarray]
@@ -24,6 +24,7 @@ CAUSAL = {"is_causal": True}
         ({"mask": SlidingWindow(3)}, {}),
         ({"mask": SlidingWindow(200)}, CAUSAL),
         ({"mask": Documents([100, 200]) & Causal()}, CAUSAL),
+        ({"mask": Documents([6, 294])}, {}),
         ({"mask": np.arange(300)[None] < 256}, {}),  # only the last block of keys is hidden
         (CAUSAL | {"scale": 0.1}, CAUSAL),
         (CAUSAL | {"softcap": 1.0}, CAUSAL),
@@ -100,8 +101,17 @@ def test_a_forward_pass_that_rounds_to_bfloat16_gets_no_warning(qkv: Arrays, sca
     cqs.attention_backward(v, q, k, v, v, lse, scale=scale)
 
 
-def test_nan_in_one_query_does_not_hide_the_others(qkv: Arrays) -> None:
-    qkv[0][0, 0, 0] = np.nan
+def test_padding_gets_a_warning_only_if_the_loss_depends_on_it(qkv: Arrays) -> None:
+    out, lse = cqs.attention(*qkv, mask=KeyLengths(200) & Causal(), return_lse=True)
+    dout = np.where(np.arange(300)[:, None] < 200, out, 0)
+    cqs.attention_backward(dout, *qkv, out, lse, is_causal=True)
+    with pytest.warns(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(dout, *qkv, out, lse, dlse=np.ones_like(lse), is_causal=True)
+
+
+@pytest.mark.parametrize(("array", "token"), [(0, 0), (1, 200)], ids=["query", "key"])
+def test_nan_in_one_token_does_not_hide_the_others(qkv: Arrays, array: int, token: int) -> None:
+    qkv[array][0, token, 0] = np.nan
     out, lse = cqs.attention(*qkv, is_causal=True, return_lse=True)
     cqs.attention_backward(out, *qkv, out, lse, is_causal=True)
     with pytest.warns(RuntimeWarning, match=UNFIT):

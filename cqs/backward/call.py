@@ -202,9 +202,10 @@ def attention_backward(
     Warns
     -----
     RuntimeWarning
-        If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal` or window. Only four
-        queries at each end of the first head are looked at, with at most 16 T keys, and only in calls without `mask`,
-        `softcap`, `bias` and `score_mod`. q and k must be .npy files, or in main memory and computed as NumPy arrays.
+        If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal` or window. Only the first
+        16 and the last 4 queries of the first head are looked at, with at most 16 T keys, and only in calls without
+        `mask`, `softcap`, `bias` and `score_mod`. q and k must be .npy files, or in main memory and computed as NumPy
+        arrays.
 
     Notes
     -----
@@ -279,10 +280,10 @@ def attention_backward(
                     score_mod=None if scores is None else scores.score_mod, memory=left, rows_of=rows_of,
                 )  # fmt: skip
 
-        plan, dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
+        plan, exact_dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
         if check_weights and mask is None and scores is None:
-            warn_of_unfit_lse(problem, inputs, lse, is_causal)
-        worker = replace(worker, source=source.with_rows(dlse, rest), grain=plan.grain)
+            warn_of_unfit_lse(source, lse, dlse, is_causal)
+        worker = replace(worker, source=source.with_rows(exact_dlse, rest), grain=plan.grain)
         gradients = _run(runner, plan, worker, stack.enter_context(reported), trained, sums)
         return type(gradients)(*(x if n < len(sums or ()) else hand_out(x) for n, x in enumerate(gradients)))
 
