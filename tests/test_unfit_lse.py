@@ -24,7 +24,7 @@ CAUSAL = {"is_causal": True}
         ({"mask": SlidingWindow(3)}, {}),
         ({"mask": SlidingWindow(200)}, CAUSAL),
         ({"mask": Documents([100, 200]) & Causal()}, CAUSAL),
-        ({"mask": Documents([6, 294])}, {}),
+        ({"mask": Documents([6, 294]) & Causal()}, CAUSAL),  # only queries soon after the sixth lose much
         ({"mask": np.arange(300)[None] < 256}, {}),  # only the last block of keys is hidden
         (CAUSAL | {"scale": 0.1}, CAUSAL),
         (CAUSAL | {"softcap": 1.0}, CAUSAL),
