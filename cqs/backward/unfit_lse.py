@@ -25,7 +25,7 @@ _ROUNDING = 2**-6  # of the largest possible score: another kernel may have roun
 def warn_of_unfit_lse(source: GradientSource, lse: Array, dlse: Array | None, is_causal: bool) -> None:
     """Warn if some weights of the first head are too large. The problem must have no other mask than `is_causal`.
 
-    Only arrays of NumPy and .npy files are looked at, so that no GPU waits for this, and no chunk is decoded twice.
+    q and k must be arrays of NumPy or .npy files, so that no GPU waits for this, and their chunks are decoded once.
     """
     problem, inputs = source.problem, source.inputs
     are_cheap = isinstance(lse, np.ndarray) and all(isinstance(x, ArrayInput | NpyInput) for x in (inputs.q, inputs.k))

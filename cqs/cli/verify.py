@@ -198,14 +198,13 @@ def _plan_of_job(args: Arguments, inputs: Any, choice: dict[str, Any]) -> Plan:
 
 def verification_json(verification: Verification) -> dict[str, object]:
     """Return the result of a verification as JSON values."""
-    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst", "hints"
-    of_gradients = "slack", "passes_zeros"
+    names = "passed", "n_rows", "n_broken", "error", "bound", "plain_error", "ulp", "ulps", "worst", "slack", "hints"
     of_measure = "error", "bound", "plain_error", "worst"
     rounding = verification.rounding
     measures = {"relative": verification.relative} | ({"rounding": rounding} if rounding.worst else {})
     errors = {key: {name: getattr(measure, name) for name in of_measure} for key, measure in measures.items()}
     of_lse = {} if verification.lse is None else {"lse": verification_json(verification.lse)}
-    return {name: getattr(verification, name) for name in (*names, *of_gradients)} | errors | of_lse
+    return {name: getattr(verification, name) for name in (*names, "passes_zeros")} | errors | of_lse
 
 
 def error_rows(verification: Verification) -> list[tuple[str, str]]:

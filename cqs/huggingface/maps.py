@@ -80,11 +80,12 @@ def attention_maps(
         yield maps
     finally:
         _recorders.remove(record)
-    if not maps and (others := _other_implementations(names)):
+    if maps:
+        return
+    if others := _other_implementations(names):
         remedy = "Whisper switches itself for word timestamps; leave those out, and set the implementation again"
         raise BackendError.of("model", "keep using cqs for its attention", f"a switch to {others}", remedy)
-    if not maps:
-        raise _unused("no layer that did")
+    raise _unused("no layer that did")
 
 
 def _other_implementations(modules: Iterable[Any]) -> str:
