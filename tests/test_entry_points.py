@@ -25,7 +25,8 @@ pytestmark = pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize("option", ["scale", "softcap"])
 def test_a_number_may_be_a_tensor_unless_it_needs_a_gradient(name: str, option: str) -> None:
     torch = pytest.importorskip("torch")
-    call = partial(CALLS[name], lse=None) if name == "map" else CALLS[name]  # `LSE` is that of other scores
+    lse = cqs.attention(X, X, X, return_lse=True, **{option: 0.5})[1]
+    call = CALLS[name] if name == "attention" else partial(CALLS[name], lse=lse)
     due, trained = call(**{option: 0.5}), torch.nn.Parameter(torch.tensor(0.5))
     np.testing.assert_array_equal(call(**{option: torch.tensor(0.5)}), due)
     with torch.no_grad():
