@@ -151,6 +151,11 @@ class AttentionProblem:
         return self.out_shape[:-1]
 
     @property
+    def n_distances(self) -> int:
+        """The number of differences j - i of a key and a query, T + S - 1: the length of a `Relative` table."""
+        return max(self.n_queries + self.n_keys - 1, 0)
+
+    @property
     def accumulator_dtype(self) -> str:
         """The dtype of scores, sums, partial results and lse: float64 for float64 inputs, else float32."""
         return DTYPES[self.dtype].accumulator

@@ -102,7 +102,7 @@ def attention(
 
     problem = AttentionProblem.of(q, k, v)
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
-    full = {"bias": (*heads, T, S), "table": (*heads, max(T + S - 1, 0)), "sink_logits": heads}
+    full = {"bias": (*heads, T, S), "table": (*heads, problem.n_distances), "sink_logits": heads}
     masks: dict[str, Array] = {}
     rule = without_arrays(mask, problem, masks)
     if masks and not isinstance(mask, Mask) and isinstance(is_causal, bool | np.bool_) and is_causal:

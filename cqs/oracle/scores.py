@@ -65,7 +65,7 @@ class ScoreFormula:
             slopes = cast_like(self.bias.slopes, scores)
             scores = scores - slopes[head[-1]] * abs(q_idx + offsets[head[:-1]] - keys)
         elif isinstance(self.bias, Relative):
-            table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, max(p.n_queries + p.n_keys - 1, 0)))
+            table = np.broadcast_to(self.bias.table, (*p.batch, p.n_heads, p.n_distances))
             scores = scores + table[*head, keys - q_idx + p.n_queries - 1]
         elif self.bias is not None:
             scores = scores + np.broadcast_to(self.bias, (*p.lse_shape, p.n_keys))[*head, q_idx, keys]

@@ -217,7 +217,7 @@ def check_bias_shape(bias: Array | Relative, problem: AttentionProblem, remedy: 
     shape = tuple(numbers_of(bias).shape)
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
     if isinstance(bias, Relative):
-        n = max(T + S - 1, 0)
+        n = problem.n_distances
         if not shape or shape[-1] != n or not broadcasts(shape[:-1], heads):
             rule = f"have a table of T + S - 1 = {n} numbers, for all heads or of a shape that broadcasts to {heads}"
             usual = f"one for each distance, as in `np.arange({1 - S}, {T})` if the queries are the last tokens"
