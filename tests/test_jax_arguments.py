@@ -105,3 +105,10 @@ def test_gradients_may_be_constants_of_another_gradient(is_compiled: bool) -> No
         return x * inner(jax.lax.stop_gradient(x))
 
     np.testing.assert_allclose(jax.grad(jax.jit(outer) if is_compiled else outer)(1.0), inner(1.0), rtol=1e-5)
+
+
+def test_the_backward_pass_does_not_spend_time_on_checking_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[object] = []
+    monkeypatch.setattr("cqs.backward.call.warn_of_unfit_lse", lambda *given: checked.append(given))
+    jax.grad(lambda x: attend(x).sum())(X).block_until_ready()
+    assert not checked
