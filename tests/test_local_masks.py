@@ -52,7 +52,7 @@ def plan_of(call: Callable[[], object]) -> cqs.Plan:
 def backward_plan(heads: int, n: int, x: Any = None, **options: Any) -> cqs.Plan:
     ones = np.broadcast_to(np.float32(1), (heads, n, 64))
     inputs, options = [ones if x is None else x] * 5, {"engine": LocalEngine(2), "mask": WINDOW} | options
-    return plan_of(partial(cqs.attention_backward, *inputs, ones[..., 0], **options))
+    return plan_of(partial(cqs.attention_backward, *inputs, ones[..., 0], check_weights=False, **options))
 
 
 def random_arrays(width: int) -> np.ndarray:
@@ -113,11 +113,11 @@ def test_a_map_of_groups_of_queries_counts_the_visible_pairs() -> None:
 
 
 def test_gradients_of_one_head_take_little_more_memory_than_they_have() -> None:
-    x = np.ones((1, 8 * N, 64), np.float32)
+    x, lse = np.ones((1, 8 * N, 64), np.float32), np.full((1, 8 * N), 20, np.float32)
     backward = partial(cqs.attention_backward, mask=WINDOW, engine=LocalEngine(2))
-    backward(*[x[:, :9]] * 5, x[:, :9, 0])  # loads the kernel
+    backward(*[x[:, :9]] * 5, lse[:, :9])  # loads the kernel
     with tracing():
-        backward(*[x] * 5, x[..., 0])
+        backward(*[x] * 5, lse)
         assert get_traced_memory()[1] < 1.3 * 3 * x.nbytes
 
 

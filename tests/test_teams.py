@@ -215,7 +215,7 @@ def test_gradients_of_batch_entries_with_masks_of_their_own_are_computed_side_by
 
     monkeypatch.setattr(cqs.backward.heads, "differentiate", meeting)
     x, options = ones(3, 2, 20), {"workers": 1, "kernel": "blockwise", "engine": LocalEngine(6)}
-    cqs.attention_backward(x, x, x, x, x, x[..., 0], mask=cqs.masks.KeyLengths([5, 9, 20]), **options)
+    cqs.attention_backward(x, x, x, x, x, 20 * x[..., 0], mask=cqs.masks.KeyLengths([5, 9, 20]), **options)
 
 
 @pytest.mark.parametrize("memory", [None, "256 MiB"])

@@ -3,18 +3,22 @@
 from pathlib import Path
 from typing import Any
 
+import array_api_strict
 import ml_dtypes
 import numpy as np
 import pytest
+from test_key_offsets import rounded_otherwise, with_offset
 
 import cqs
 from cqs.errors import OptionError
-from cqs.masks import Causal, Documents, KeyLengths, SlidingWindow
+from cqs.masks import Causal, Dense, Documents, KeyLengths, Sinks, SlidingWindow
 from cqs.scores import ALiBi
 
 Arrays = tuple[np.ndarray, np.ndarray, np.ndarray]
 UNFIT = "`lse` does not fit these scores: .* such as `is_causal`"
+INCOMPLETE = "`is_complete=True`, but the weights of a query sum to .* leave out `is_complete`"
 CAUSAL = {"is_causal": True}
+PADDING = np.arange(300)[None] >= 5
 
 
 @pytest.mark.parametrize(
@@ -26,6 +30,11 @@ CAUSAL = {"is_causal": True}
         ({"mask": Documents([100, 200]) & Causal()}, CAUSAL),
         ({"mask": Documents([6, 294]) & Causal()}, CAUSAL),  # only queries soon after the sixth lose much
         ({"mask": np.arange(300)[None] < 256}, {}),  # only the last block of keys is hidden
+        ({"mask": KeyLengths(250) & Causal()}, {"mask": KeyLengths(250)}),
+        ({"mask": Dense(PADDING) & Causal()}, {"mask": PADDING}),
+        ({"mask": Documents([100, 200]) & Causal()}, {"mask": Documents([100, 200])}),
+        ({"mask": SlidingWindow(20) | Sinks(4)}, {"mask": SlidingWindow(40) | Sinks(4)}),
+        ({"mask": Causal(-100)}, {"mask": Causal(100)}),
         (CAUSAL | {"scale": 0.1}, CAUSAL),
         (CAUSAL | {"softcap": 1.0}, CAUSAL),
         (CAUSAL | {"bias": ALiBi.standard(4)}, CAUSAL),
@@ -56,6 +65,14 @@ def test_the_options_of_the_forward_pass_get_no_warning(
     q, k, v = qkv[0][:, :n_queries], qkv[1][:, :n_keys], qkv[2][:, :n_keys]
     out, lse = cqs.attention(q, k, v, is_causal=is_causal, return_lse=True)
     cqs.attention_backward(out, q, k, v, out, lse, is_causal=is_causal)
+
+
+def test_each_batch_entry_has_its_own_mask(qkv: Arrays) -> None:
+    q, k, v = (np.stack([x, x]) for x in qkv)
+    out, lse = cqs.attention(q, k, v, mask=KeyLengths([100, 300]), return_lse=True)
+    cqs.attention_backward(out, q, k, v, out, lse, mask=KeyLengths([100, 300]))
+    with pytest.warns(RuntimeWarning, match=UNFIT):
+        cqs.attention_backward(out, q, k, v, out, lse, mask=KeyLengths([300, 100]))
 
 
 def test_the_line_is_the_callers_where_pytorch_wraps_the_call(qkv: Arrays) -> None:
@@ -116,6 +133,22 @@ def test_nan_in_one_token_does_not_hide_the_others(qkv: Arrays, array: int, toke
     cqs.attention_backward(out, *qkv, out, lse, is_causal=True)
     with pytest.warns(RuntimeWarning, match=UNFIT):
         cqs.attention_backward(out, *qkv, out, lse)
+
+
+@pytest.mark.parametrize("library", [np, array_api_strict])
+def test_a_shard_of_keys_is_not_complete(library: Any) -> None:
+    dout, q, k, v = with_offset()
+    given = [library.asarray(x) for x in (dout, q, k[..., :150, :], v[..., :150, :], *rounded_otherwise(q, k, v))]
+    with pytest.warns(RuntimeWarning, match=INCOMPLETE) as warned:
+        cqs.attention_backward(*given, kernel="blockwise", is_complete=True)
+    assert [x.filename for x in warned] == [__file__]
+    cqs.attention_backward(*given, kernel="blockwise", is_complete=True, check_weights=False)
+    cqs.attention_backward(*given, kernel="blockwise")
+
+
+def test_rounding_of_huge_scores_is_not_taken_for_other_keys() -> None:
+    arrays = with_offset(of_queries=30_000)
+    cqs.attention_backward(*arrays, *rounded_otherwise(*arrays[1:]), kernel="blockwise", is_complete=True)
 
 
 def test_the_check_can_be_left_out(qkv: Arrays) -> None:

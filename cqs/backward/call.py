@@ -24,7 +24,7 @@ from cqs.backward.into import checked_into
 from cqs.backward.large_scores import corrected
 from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
-from cqs.backward.unfit_lse import warn_of_unfit_lse
+from cqs.backward.unfit_lse import warn_of_incomplete_lse, warn_of_unfit_lse
 from cqs.backward.worker import GradientWorker
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
@@ -204,8 +204,9 @@ def attention_backward(
     RuntimeWarning
         If weights sum to more than 1.1 with the given `lse`, as for a forgotten `is_causal` or window. Only the first
         16 and the last 4 queries of the first head are looked at, with at most 16 T keys, and only in calls without
-        `mask`, `softcap`, `bias` and `score_mod`. q and k must be .npy files, or in main memory and computed as NumPy
-        arrays.
+        `softcap`, `bias` and `score_mod`. A mask must give each query at most 8 spans of keys by a rule, as windows,
+        documents and padding do. q and k must be .npy files, or in main memory and computed as NumPy arrays.
+        Also if `is_complete` makes cqs normalise weights whose sum is below 0.9, by more than rounding.
 
     Notes
     -----
@@ -281,8 +282,10 @@ def attention_backward(
                 )  # fmt: skip
 
         plan, exact_dlse, rest = corrected(plan_for, errors_in, runner, worker, lse, dlse, is_complete)
-        if check_weights and mask is None and scores is None:
-            warn_of_unfit_lse(source, lse, dlse, is_causal)
+        if check_weights and scores is None:
+            warn_of_unfit_lse(source, lse, dlse)
+        if check_weights and is_complete and rest is not None:
+            warn_of_incomplete_lse(lse, rest)
         worker = replace(worker, source=source.with_rows(exact_dlse, rest), grain=plan.grain)
         gradients = _run(runner, plan, worker, stack.enter_context(reported), trained, sums)
         return type(gradients)(*(x if n < len(sums or ()) else hand_out(x) for n, x in enumerate(gradients)))
