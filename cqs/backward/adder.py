@@ -15,6 +15,7 @@ from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.schedule import HeadBlock, Plan, Task
+from cqs.schedule.layout import cuts_only_keys
 from cqs.schedule.teams import stages
 from cqs.scores import Relative, numbers_of
 from cqs.scores.score_mod_gradients import CapturedSums
@@ -27,6 +28,7 @@ class GradientAdder:
     """Sums the results of a plan's tasks. They may arrive in any order, and are added in the order of the tasks.
 
     Tasks come block by block of heads. Gradients of 16 bits are rounded after each, so only one has sums in float32.
+    If only the keys are cut, their gradients need no sums, since each comes from a single task.
 
     Parameters
     ----------
@@ -51,6 +53,7 @@ class GradientAdder:
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
         self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
+        self._are_keys_final = cuts_only_keys(p, plan.strategy, plan.workers, plan.grain.row_groups)
         self._gradients = None if into is None else Gradients(*into[:3])  # or None until they are needed
         self._sums: Gradients | None = None  # of the block of heads that is being added
         self._of_bias = None if bias is None else _BiasAdder(plan, bias, self._zeros, getattr(into, "dbias", None))
@@ -114,29 +117,31 @@ class GradientAdder:
 
     def _sum_rows(self, result: GradientResult) -> None:
         task = result.task
-        add = partial(by_rows, _add, threads=self._idle_after(task))
+        threads, of_keys = self._idle_after(task), partial(_copy, self._plan) if self._are_keys_final else _add
         sums = self._sums = self._sums or self._new_sums(task.heads)
         for strip, dq in zip(task.strips, result.queries, strict=True):
-            add(sums.dq[..., strip.query.start : strip.query.stop, :], dq)
+            by_rows(_add, sums.dq[..., strip.query.start : strip.query.stop, :], dq, threads=threads)
         for group, (dk, dv) in zip(task.key_groups, result.keys, strict=True):
-            add(sums.dk[..., group.start : group.stop, :], dk)
-            add(sums.dv[..., group.start : group.stop, :], dv)
+            by_rows(of_keys, sums.dk[..., group.start : group.stop, :], dk, threads=threads)
+            by_rows(of_keys, sums.dv[..., group.start : group.stop, :], dv, threads=threads)
         if (task.index + 1) % self._plan.workers == 0:
             self._sums = None
             if self._is_rounded:
-                self._write(task, sums)
+                self._write(task, sums[:1] if self._are_keys_final else sums)
 
     def _new_sums(self, heads: HeadBlock | None) -> Gradients:
         gradients = self._of_heads(heads)
+        if self._is_rounded and self._are_keys_final:
+            return gradients._replace(dq=self._zeros(gradients.dq.shape))
         if self._is_rounded:
             return Gradients(*(self._zeros(x.shape) for x in gradients))
         for x in gradients if self._is_given else ():  # new zeros take no memory where no query sees the keys
             x[...] = 0
         return gradients
 
-    def _write(self, task: Task, sums: Gradients) -> None:
-        """Copy complete sums to the gradients, which rounds them if those have 16 bits."""
-        for gradient, x in zip(self._of_heads(task.heads), sums, strict=True):
+    def _write(self, task: Task, sums: tuple[Array, ...]) -> None:
+        """Copy complete sums to the first gradients, which rounds them if those have 16 bits."""
+        for gradient, x in zip(self._of_heads(task.heads), sums, strict=False):
             by_rows(partial(_copy, self._plan), gradient, x, threads=self._idle_after(task))
 
     def _idle_after(self, task: Task) -> int:

@@ -18,6 +18,7 @@ from cqs.schedule.block_sizes import (
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.lean import holds_copies
 from cqs.schedule.scratch import UNIT_BYTES, backward_bytes, mask_bytes
+from cqs.schedule.spreading import most_key_parts
 from cqs.schedule.stacks import BlockSizes
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW
 from cqs.units import format_bytes
@@ -29,6 +30,7 @@ _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
 _TABLE_SECONDS = 3e-4  # to make a table of the compiled loops
 _SMALL_SUMS = 128 << 20  # bytes, of all threads; saving them is not worth the time of more tasks
+_PART_BYTES, _HEAD_PART_BYTES = 8 << 20, 2 << 20  # least sums for a part of the keys: of all heads, and of each
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -103,6 +105,16 @@ class BackwardCandidate(GradientCandidate):
         n_bytes = threads * p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
         are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
         return self.setting.output == "new" and not (self.is_staged or are_many)
+
+    @property
+    def key_parts(self) -> int:
+        """So many that their sums stay in the caches. Else tasks and threads would each hold dk and dv again."""
+        p = self.problem
+        of_a_head = p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
+        n_parts = min(prod(p.batch) * p.n_kv_heads * of_a_head // _PART_BYTES, of_a_head // _HEAD_PART_BYTES)
+        if n_parts <= 1 or self.setting.differentiates_scores:  # each task has whole gradients of captured tensors
+            return 1
+        return min(n_parts, most_key_parts(p))
 
     @property
     def copied_bytes(self) -> int:

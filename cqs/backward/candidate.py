@@ -9,6 +9,7 @@ from cqs.backward.bias import BiasShape
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule import Grain, Plan, Scheduler
 from cqs.schedule.call_shape import CallShape
+from cqs.schedule.layout import cuts_only_keys
 from cqs.schedule.settings import largest_block
 from cqs.schedule.sizes import TaskSizes
 from cqs.second_pass.budget import fastest_within, plan_without_budget
@@ -51,7 +52,9 @@ class GradientCandidate(PassCandidate):
         p, a = self.problem, DTYPES[self.problem.accumulator_dtype].itemsize
         n_bytes = p.input_bytes(p.n_queries, p.n_keys) * of_inputs
         if p.itemsize != a and n_bytes:  # see `GradientAdder`
-            n_bytes += n_bytes // prod(largest_block(p, Grain())) * prod(largest_block(p, self.grain)) * a // p.itemsize
+            are_final = self.local is None and cuts_only_keys(p, self.strategy, self.workers, self.grain.row_groups)
+            summed = p.input_bytes(p.n_queries, 0) if are_final else n_bytes
+            n_bytes += summed // prod(largest_block(p, Grain())) * prod(largest_block(p, self.grain)) * a // p.itemsize
         if self.bias is not None:
             n_bytes += self.bias.new_bytes(a)
         return n_bytes

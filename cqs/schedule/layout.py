@@ -24,7 +24,7 @@ from cqs.schedule.bundling import groups_in_reach
 from cqs.schedule.task import Group, Strip, group
 from cqs.types import Booleans
 
-__all__ = ["BalancedLayout", "GridLayout", "Layout", "QuorumLayout", "RingLayout", "layout_of"]
+__all__ = ["BalancedLayout", "GridLayout", "Layout", "QuorumLayout", "RingLayout", "cuts_only_keys", "layout_of"]
 
 
 class Layout(Protocol):
@@ -245,3 +245,9 @@ def layout_of(
     if BalancedLayout.is_worth(workers, problem.mask) and T * T < 1 << 63:  # so that int64 can count all pairs
         return BalancedLayout(T, quorums, problem.mask)
     return QuorumLayout(T, quorums, shares_diagonal=workers >= _LEAST_SHARING and not _has_equal_loads(problem.mask))
+
+
+def cuts_only_keys(problem: AttentionProblem, strategy: str, workers: int, row_groups: int | None) -> bool:
+    """Whether there are several tasks, each with all queries and with keys that no other has."""
+    grid = GridLayout(problem.n_queries, problem.n_keys, workers, row_groups)
+    return workers > 1 and (strategy == "tree" or (strategy == "tiles" and grid.n_rows == 1))

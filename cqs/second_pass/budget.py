@@ -113,7 +113,8 @@ def plan_without_budget(
 ) -> Plan:
     """Return the plan of attention itself, or groups of queries if they suit a long sequence under a local mask.
 
-    Large tasks may take some heads at a time. Raise a `BudgetError` if it reads more from disk than the machine holds.
+    The keys of few queries may be cut finer, and large tasks may take some heads at a time. Raise a `BudgetError` if
+    the plan reads more from disk than the machine holds.
     """
     is_staged = inputs["q"].is_staged or inputs["k"].is_staged
     alone = make(problem, "tiles", 1, Grain(), scheduler.setting, is_staged)
@@ -124,6 +125,7 @@ def plan_without_budget(
     q = like_of(inputs["q"])  # on a GPU, tasks with few queries have room for more heads
     if scheduler.is_free and (len(plan) > 1 or not alone.is_lean_alone or is_on_gpu(q)):
         plan, local = _local_plan(problem, scheduler, inputs, len(plan)) or (plan, None)
+        plan = plan if local or is_on_gpu(q) else _with_key_parts(plan, scheduler, alone.key_parts, inputs)
     chosen = make(problem, plan.strategy, plan.workers, plan.grain, plan.setting, is_staged, local=local)
     if scheduler.is_free and local is None and chosen.copied_bytes > SMALL_BYTES:
         plan = _with_fewer_heads(plan, chosen, inputs)
@@ -155,6 +157,16 @@ def _of_heads(like: PassCandidate) -> list[Grain]:
     """Return a grain for each choice of the batch entries and heads of a task."""
     choices = head_choices(like.problem, like.setting, is_on_gpu=like.is_on_gpu)
     return [Grain(heads.kv_heads, entries=heads.entries) for heads in choices]
+
+
+def _with_key_parts(plan: Plan, scheduler: Scheduler, n_parts: int, inputs: Mapping[str, Input]) -> Plan:
+    """Return a plan with up to so many parts of the keys, if only a few of these are held at a time."""
+    chunks = filter(None, (chunk_of(x) for name, x in inputs.items() if name in ("k", "v")))
+    n_parts = min([n_parts, *(plan.problem.n_keys // (_LEAST_CHUNKS * chunk[-1]) for chunk in chunks)])
+    if n_parts <= len(plan):
+        return plan
+    finer = cached_plan(replace(scheduler, workers=n_parts, strategy="tiles"), plan.problem)
+    return finer if n_parts >= _LEAST_TURNS * finer.setting.in_flight else plan
 
 
 def _with_fewer_heads(plan: Plan, like: PassCandidate, inputs: Mapping[str, Input]) -> Plan:

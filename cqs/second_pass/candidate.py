@@ -89,6 +89,11 @@ class PassCandidate(ABC):
         return not self.is_staged
 
     @property
+    def key_parts(self) -> int:
+        """Into how many parts the keys of few queries are best cut, if a single task is not lean."""
+        return 1
+
+    @property
     def copied_bytes(self) -> int:
         """What a task of all heads holds of inputs and results, if it should rather have fewer heads; else 0."""
         return 0
