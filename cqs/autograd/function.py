@@ -56,8 +56,8 @@ class Options:
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
     of_mask : Constants or None
         The tensors that the mask used in the forward pass, which fills it. None without a graph or a function.
-    asks_sinks, asks_bias : bool
-        Whether a pass for gradients computes those of the sink logits, and of the bias.
+    asks_dkv, asks_sinks, asks_bias : bool
+        Whether a pass for gradients computes those of keys and values, of the sink logits, and of the bias.
     by_tokens : bool
         Whether the output has the layout of `cqs.autograd.layout`.
     """
@@ -68,13 +68,15 @@ class Options:
     dropout: Dropout | None = None
     answers: dict[str, str] = field(default_factory=dict)
     of_mask: Constants | None = None
+    asks_dkv: bool = True
     asks_sinks: bool = False
     asks_bias: bool = False
     by_tokens: bool = False
 
     def asking(self, asked: "Inputs | Direction") -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
-        return replace(self, asks_sinks=bool(asked.sink_logits), asks_bias=bool(asked.bias))
+        dkv, sinks, bias = map(bool, (asked.k or asked.v, asked.sink_logits, asked.bias))
+        return replace(self, asks_dkv=dkv, asks_sinks=sinks, asks_bias=bias)
 
     def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
@@ -213,8 +215,8 @@ class Gradients(MappableFunction):
         d, results, x = _grouped(arguments, Cotangents, Forward, Inputs)
         _check_unchanged(options, x)
         return backward(
-            d.dout, d.dlse, (x.q, x.k, x.v, *results), *options.of_pass(x), asks_sinks=options.asks_sinks,
-            asks_bias=options.asks_bias,
+            d.dout, d.dlse, (x.q, x.k, x.v, *results), *options.of_pass(x), asks_dkv=options.asks_dkv,
+            asks_sinks=options.asks_sinks, asks_bias=options.asks_bias,
         )  # fmt: skip
 
     @staticmethod

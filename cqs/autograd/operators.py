@@ -53,15 +53,15 @@ def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Arr
     "cqs::attention_backward",
     mutates_args=(),
     schema=f"(Tensor dout, Tensor dlse, Tensor q, Tensor k, Tensor v, Tensor out, Tensor lse, {_ARGUMENTS}, "
-    "bool asks_sinks, bool asks_bias) -> Tensor[]",
+    "bool asks_dkv, bool asks_sinks, bool asks_bias) -> Tensor[]",
     **_TAGS,
 )
 def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]:
-    """Compute the gradients of q, k and v, and those of sink logits and bias that are asked for."""
+    """Compute the gradients of q, and those of k and v, sink logits and bias that are asked for."""
     _refuse_forward_mode()
-    *inputs, asks_sinks, asks_bias = arguments
+    *inputs, dkv, sinks, bias = arguments
     saved, changing, options = inputs[:5], *_read(*inputs[:2], *inputs[5:])
-    gradients = backward(dout, dlse, tuple(saved), changing, options, asks_sinks=asks_sinks, asks_bias=asks_bias)
+    gradients = backward(dout, dlse, tuple(saved), changing, options, asks_dkv=dkv, asks_sinks=sinks, asks_bias=bias)
     return [x.contiguous() for x in gradients if x is not None]  # as its fake says
 
 
@@ -90,8 +90,8 @@ def _(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
 
 @attention_backward.register_fake
 def _(dout: Array, dlse: Array, q: Array, k: Array, v: Array, *arguments: Any) -> list[Array]:
-    _, _, _, sinks, bias, *_, asks_sinks, asks_bias = arguments
-    differentiated = [q, k, v, *[sinks] * asks_sinks, *[bias] * asks_bias]
+    _, _, _, sinks, bias, *_, asks_dkv, asks_sinks, asks_bias = arguments
+    differentiated = [q, *[k, v] * asks_dkv, *[sinks] * asks_sinks, *[bias] * asks_bias]
     return [x.new_empty(x.shape) for x in differentiated]
 
 
@@ -108,13 +108,12 @@ def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array | None, ...]) -
 
 
 def _gradients(operator: Callable[..., Any], ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
-    asks_sinks, asks_bias = ctx.needs_input_grad[4:6]
+    asks_dkv, (asks_sinks, asks_bias) = any(ctx.needs_input_grad[1:3]), ctx.needs_input_grad[4:6]
     out, lse, q, k, v, sinks, bias, mask, seed, *in_mask = ctx.saved_tensors
     saved = q, k, v, out, lse, mask, sinks, bias, seed
-    gradients = operator(dout, dlse, *saved, *ctx.options, *in_mask, asks_sinks, asks_bias)
-    dq, dk, dv, *optional = gradients
-    of_bias = optional.pop() if asks_bias else None
-    return dq, dk, dv, None, optional.pop() if asks_sinks else None, of_bias, *[None] * (4 + len(in_mask))
+    gradients = iter(operator(dout, dlse, *saved, *ctx.options, *in_mask, asks_dkv, asks_sinks, asks_bias))
+    are_asked = True, asks_dkv, asks_dkv, False, asks_sinks, asks_bias
+    return *(next(gradients) if is_asked else None for is_asked in are_asked), *[None] * (4 + len(in_mask))
 
 
 def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:

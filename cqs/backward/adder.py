@@ -42,15 +42,19 @@ class GradientAdder:
         Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
     captured : CapturedSums, optional
         Sums for the tensors that a `score_mod` captures.
+    has_dkv : bool
+        Whether keys and values get gradients. If not, these have width 0.
     """
 
     def __init__(
         self, plan: Plan, like: Array, bias: Array | Relative | None = None,
-        into: Gradients | GradientsWithBias | None = None, captured: CapturedSums | None = None,
+        into: Gradients | GradientsWithBias | None = None, captured: CapturedSums | None = None, has_dkv: bool = True,
     ) -> None:  # fmt: skip
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
+        of_q, *of_keys = p.input_shapes.values()
+        self._shapes = of_q, *((*shape[:-1], shape[-1] * has_dkv) for shape in of_keys)
         self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
         self._are_keys_final = cuts_only_keys(p, plan.strategy, plan.workers, plan.grain.row_groups)
@@ -87,9 +91,8 @@ class GradientAdder:
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
         """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""
         if self._gradients is None:
-            p = self._plan.problem
-            dtype = dtype_of(self._xp, p.dtype)
-            self._gradients = Gradients(*(self._zeros(shape, dtype=dtype) for shape in p.input_shapes.values()))
+            dtype = dtype_of(self._xp, self._plan.problem.dtype)
+            self._gradients = Gradients(*(self._zeros(shape, dtype=dtype) for shape in self._shapes))
         if heads is None:
             return self._gradients
         dq, dk, dv = self._gradients

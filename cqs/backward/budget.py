@@ -61,7 +61,7 @@ class BackwardCandidate(GradientCandidate):
         is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
         is_here = self._is_compiled and not self.setting.executor_workers  # see `GradientAdder._sum`
         is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None
-        result = 0 if is_adopted else (keys + sizes.query_rows * call.n_heads * p.width) * a
+        result = 0 if is_adopted else (keys * self.has_dkv + sizes.query_rows * call.n_heads * p.width) * a
         result += 0 if is_whole and self.bias is not None and self.bias.has_new_sums else of_bias * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
         task, whole = read + self._of_rows_and_heads(call, rows), self.gradient_bytes
@@ -103,7 +103,9 @@ class BackwardCandidate(GradientCandidate):
         """Whether the sums of a single task become the gradients, and those of its threads are small."""
         p, threads = self.problem, self.setting.threads
         n_bytes = threads * p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
-        are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
+        are_many = (
+            self.has_dkv and self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
+        )
         return self.setting.output == "new" and not (self.is_staged or are_many)
 
     @property
@@ -131,9 +133,9 @@ class BackwardCandidate(GradientCandidate):
         remedy = "raise it"
         if self.gradient_bytes:
             remedy += f": the gradients themselves take {format_bytes(self.gradient_bytes)}"
-        if self.setting.output == "new":
+        if self.setting.output == "new" and self.has_dkv:
             remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
-        elif self.gradient_bytes:
+        elif self.setting.output != "new" and self.gradient_bytes:
             remedy += "; give `into` a fourth array, for the gradient of the bias"
         return remedy
 
@@ -164,7 +166,8 @@ class BackwardCandidate(GradientCandidate):
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
         tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated + UNIT_BYTES * call.n_added_blocks
-        return array + mask + tables + backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize)
+        loops = backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize, self.has_dkv)
+        return array + mask + tables + loops
 
     @property
     def _table_seconds(self) -> float:

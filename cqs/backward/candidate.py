@@ -27,9 +27,12 @@ class GradientCandidate(PassCandidate):
     ----------
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
+    has_dkv : bool
+        Whether the gradients of keys and values are.
     """
 
     bias: BiasShape | None = None
+    has_dkv: bool = True
 
     @property
     def _head_parts(self) -> int:
@@ -50,7 +53,7 @@ class GradientCandidate(PassCandidate):
     def _sums_bytes(self, *, of_inputs: bool) -> int:
         """Return the bytes of the gradient of the bias, and of those of q, k and v if asked, with their sums."""
         p, a = self.problem, DTYPES[self.problem.accumulator_dtype].itemsize
-        n_bytes = p.input_bytes(p.n_queries, p.n_keys) * of_inputs
+        n_bytes = p.input_bytes(p.n_queries, p.n_keys * self.has_dkv) * of_inputs
         if p.itemsize != a and n_bytes:  # see `GradientAdder`
             are_final = self.local is None and cuts_only_keys(p, self.strategy, self.workers, self.grain.row_groups)
             summed = p.input_bytes(p.n_queries, 0) if are_final else n_bytes

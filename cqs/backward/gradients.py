@@ -13,7 +13,7 @@ class Gradients(NamedTuple):
     Parameters
     ----------
     dq, dk, dv : array
-        Gradients of q, k and v, with the same shapes and dtype.
+        Gradients of q, k and v, with the same shapes and dtype. The last two are None with `return_dkv=False`.
     """
 
     dq: Array
@@ -27,7 +27,7 @@ class GradientsWithBias(NamedTuple):
     Parameters
     ----------
     dq, dk, dv, dbias : array
-        Gradients of q, k, v and the bias, with the same shapes and dtypes.
+        Gradients of q, k, v and the bias, with the same shapes and dtypes; see also `Gradients`.
     """
 
     dq: Array

@@ -43,7 +43,7 @@ class Differentiate(Protocol):
             Keys and values, `(*B, G, s, D)` and `(*B, G, s, E)`.
         gradients : sequence of KeyChunk
             Accumulators for the gradients of each chunk, in the accumulator dtype. The contribution of these pairs is
-            added in place.
+            added in place. If they have width 0, it is not computed.
         scale, region, threads, block_bytes
             See `cqs.kernels.Attend`. All heads have the same mask and scores.
         bias_sums : array of zeros, `(t, s)`, where either may be 1, optional

@@ -305,7 +305,7 @@ class Call:
         assert loops is not None  # `is_supported` has checked
         sizes = [
             *loops.room_sizes(BACKWARD_LANES, MOST_NUMBA_KEYS, shape.width, shape.value_width),
-            *(shape.n_keys * loops.padded(width) for width in (shape.width, shape.value_width)),
+            *(shape.n_keys * loops.padded(x.shape[-1]) for x in self.gradients[0]),
             -(-shape.n_keys // PAGE_KEYS),
         ]
         *room, dk, dv, used = work.buffers("backward", sizes, self.dq.dtype)

@@ -25,6 +25,8 @@ class TaskSums:
         Shape of the bias, if it gets sums.
     dtype : str
         Dtype of all sums.
+    has_dkv : bool
+        Whether keys and values get gradients. If not, their sums have width 0.
 
     Attributes
     ----------
@@ -32,10 +34,15 @@ class TaskSums:
         The fields of `GradientResult`; `keys` by their groups.
     """
 
-    def __init__(self, task: Task, keys: dict[Group, KeyChunk], bias: BiasShape | None, dtype: str) -> None:
+    def __init__(
+        self, task: Task, keys: dict[Group, KeyChunk], bias: BiasShape | None, dtype: str, has_dkv: bool = True
+    ) -> None:
         self._heads, self._shape, self._dtype = task.heads, bias, dtype
         self.queries: list[Array] = []
-        self.keys = {group: KeyChunk(*(self.zeros(x.shape, x) for x in chunk)) for group, chunk in keys.items()}
+        self.keys = {
+            group: KeyChunk(*(self.zeros((*x.shape[:-1], x.shape[-1] * has_dkv), x) for x in chunk))
+            for group, chunk in keys.items()
+        }
         self.bias: list[Array] = []
 
     def zeros(self, shape: tuple[int, ...], like: Array) -> Array:

@@ -81,6 +81,8 @@ class GradientWorker:
         Whether events are returned with the result, for example from another process.
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
+    has_dkv : bool
+        Whether the gradients of keys and values are computed. If not, they have width 0.
     only : Task, optional
         The task whose inputs it has, if it does not have all; see `for_task`.
     """
@@ -93,6 +95,7 @@ class GradientWorker:
     emit: Emit = None
     records: bool = False
     bias: BiasShape | None = None
+    has_dkv: bool = True
     only: Task | None = None
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
@@ -115,7 +118,7 @@ class GradientWorker:
         refuse_other_tasks(self.only, task)
         with task_events(task.index, self.emit, self.records) as (emit, events), plain_arithmetic():
             keys = {group: self.source.keys(group, task.heads) for group in task.key_groups}
-            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype)
+            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype, self.has_dkv)
             scores = None if self.scores is None else self.scores.of_task()
             for bundle in task.bundles:
                 self._add(task, bundle, [keys[group] for group in bundle.keys], scores, sums, threads, emit)

@@ -230,6 +230,7 @@ def _new_differentiable(
         out, lse = (sharded_like(x, q, -1) for x in called(wide_output, (out_type, lse_type), q, k, v, arrays))
         # lengths tell which arrays are differentiated; of the keys, JAX only remembers those of its latest trace
         marks = {name: jax.numpy.zeros(int(x.perturbed)) for name, x in primals[3].items()}
+        marks |= dict.fromkeys("kv", jax.numpy.zeros(int(primals[1].perturbed or primals[2].perturbed)))
         return (out.astype(q.dtype), lse), (q, k, v, out, lse, arrays, marks)
 
     def backward(residuals: tuple[Any, ...], cotangents: tuple[Any, Any]) -> tuple[Any, ...]:
@@ -239,11 +240,11 @@ def _new_differentiable(
         dout, dlse = (
             jax.numpy.zeros(x.shape, x.dtype) if zero else x for x, zero in zip(cotangents, is_zero, strict=True)
         )
-        primals = {"q": q, "k": k, "v": v} | {name: arrays[name] for name in differentiated}
+        primals = {name: ({"q": q, "k": k, "v": v} | arrays)[name] for name in ("q", *differentiated)}
         result_types = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in primals.values())
         results = called(gradients_of(differentiated), result_types, dout, dlse, q, k, v, out, lse, arrays)
         gradients = {name: sharded_like(x, primals[name]) for name, x in zip(primals, results, strict=True)}
-        return gradients["q"], gradients["k"], gradients["v"], {name: gradients.get(name) for name in arrays}
+        return gradients["q"], gradients.get("k"), gradients.get("v"), {name: gradients.get(name) for name in arrays}
 
     differentiable: Callable[..., tuple[Array, Array]] = jax.custom_vjp(attend)
     differentiable.defvjp(forward, backward, symbolic_zeros=True)  # type: ignore[attr-defined]
@@ -312,10 +313,10 @@ def _gradients(
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(
         dout, q, k, v, out, lse, dlse=dlse, is_complete=counts_as_complete(sinks), check_weights=False,
-        return_dbias=asks_bias, **joined,
+        return_dkv="k" in differentiated, return_dbias=asks_bias, **joined,
     )  # fmt: skip
     named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
-    return tuple(named[name] for name in ("q", "k", "v", *differentiated))
+    return tuple(named[name] for name in ("q", *differentiated))
 
 
 def _joined(options: dict[str, Any], arrays: dict[str, Array]) -> dict[str, Any]:

@@ -50,23 +50,25 @@ _VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the N
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 
 
-def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int) -> int:
+def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int, has_dkv: bool) -> int:
     """Return a bound of the compiled backward pass's work space; see `room_sizes` in `cqs.kernels.compiled.backward`.
 
     Parameters
     ----------
     n_keys : int
-        Number of keys of a call. There are sums for these keys, for one head.
+        Number of keys of a call.
     width, value_width : int
         D and E.
     itemsize : int
         Bytes of a number: 4 or 8.
+    has_dkv : bool
+        Whether there are sums for the keys and values of one head.
     """
     wide = sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in (width, value_width))
     tiles, lanes = TILE_KEYS * (3 * PANEL + LONGEST_VECTOR), 2 * BACKWARD_LANES + 3 * PANEL
     of_changes = PANEL * (TILE_KEYS + _OF_A_LANE)
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
-    of_keys = (MOST_NUMBA_KEYS + n_keys) * wide + -(-n_keys // PAGE_KEYS)
+    of_keys = (MOST_NUMBA_KEYS + n_keys * has_dkv) * wide + -(-n_keys // PAGE_KEYS)
     return itemsize * (4 * BACKWARD_LANES * wide + of_keys + tiles + lanes + of_changes) + gaps
 
 

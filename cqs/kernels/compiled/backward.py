@@ -209,7 +209,9 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
     """Call `add_pairs` for all panels. `column` is that of the piece's first key, and `bias` is for the first row."""
     first, tiles, noted, scratch = column + keys.first, address_of(room[4]), address_of(room[9]), address_of(room[10])
     all_dk, all_dv = sums.dk + first * sums.width * ITEM, sums.dv + first * sums.value_width * ITEM
-    if keys.listed == 0:
+    if sums.width == 0:
+        dk, dv = np.int64(0), np.int64(0)
+    elif keys.listed == 0:
         dk, dv = all_dk, all_dv
         open_keys(sums, first, first + keys.n)
     else:  # a list is at most a tile, so there is room after its copies
@@ -222,7 +224,7 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
         panel = _panel(block, n)
         of_panel = BiasSums(bias.place + panel.lane * max(bias.row, 0), bias.row, bias.item)
         add_pairs(panel, keys, change, tiles, noted, scratch, factor, dk, dv, of_panel)
-    if keys.listed != 0:
+    if keys.listed != 0 and dk != 0:
         scatter(dk, keys.n, sums.width, keys.listed, all_dk)
         scatter(dv, keys.n, sums.value_width, keys.listed, all_dv)
 
@@ -279,6 +281,7 @@ def differentiate(
         Locations of the queries and of the output gradients; see `cqs.kernels.compiled.loops.attend`.
     chunks, gradients : int64, `(batch, n, 2, 6)`
         Locations of keys and values, and of their gradients, to which the contribution of these pairs is added.
+        If the gradients have width 0, they are not computed.
     starts : int64, `(n + 1,)`
         Number of keys before each chunk, and in total.
     lse, delta : REAL, `(heads, T)`
@@ -323,8 +326,8 @@ def differentiate(
     of_keys = address_of(hidden_keys) if len(hidden_keys) > 0 else 0
     flags = Flags(address_of(bounds), address_of(words), of_keys, address_of(starts))
     depth, value_depth, n_keys = queries[0, 5], douts[0, 5], starts[-1]
-    width, value_width = padded(depth), padded(value_depth)
-    key_sums = KeySums(dk, dv, address_of(sums[2]), n_keys, width, value_width)
+    width, of_dk, of_dv = padded(depth), padded(gradients[0, 0, 0, 5]), padded(gradients[0, 0, 1, 5])
+    key_sums = KeySums(dk, dv, address_of(sums[2]), n_keys, of_dk, of_dv)
     first_factor, second_factor = (scale, _LOWER) if abs(scale) >= 1 else (_LOWER, scale)
     for item in range(items.shape[0]):
         batch, kv_head, head = items[item, 0], items[item, 1], items[item, 2]
