@@ -146,6 +146,21 @@ def test_many_rows_stay_within_their_allowance(dtype: str) -> None:
     np.testing.assert_allclose(rest, np.log(8), rtol=1e-6)
 
 
+def test_a_hidden_row_needs_little_room_beside_the_gradients() -> None:
+    x, least = np.zeros((64, 16, 64, 16), np.float32), {}
+    for low in (0, -1e9):
+        bias = np.float32([low] + [0] * 63).reshape(-1, 1, 1, 1)
+        arguments = x, x, x, x, *cqs.attention(x, x, x, bias=bias, return_lse=True)
+        with pytest.raises(BudgetError, match="allow 16 MiB more than the least") as refusal:
+            cqs.attention_backward(*arguments, bias=bias, memory=1)
+        assert ("hide keys by a mask" in str(refusal.value)) == (low < 0)
+        least[low] = refusal.value.least_bytes
+    assert least[-1e9] - least[0] <= 9 * 64 * 16 * 64
+    with traced():
+        cqs.attention_backward(*arguments, bias=bias, memory=least[-1e9] + (1 << 20))
+        assert tracemalloc.get_traced_memory()[1] <= least[-1e9] + (1 << 20)
+
+
 @pytest.mark.skipif(missing() is not None, reason="needs Numba")
 @pytest.mark.parametrize(("dtype", "scale"), [("float32", 1.7e7), ("float32", 1.1e10), ("float64", 1.1e10)])
 @pytest.mark.parametrize("workers", [1, 7])

@@ -67,7 +67,8 @@ class BackwardCandidate(GradientCandidate):
         task, whole = read + self._of_rows_and_heads(call, rows), self.gradient_bytes
         task += shared_table_bytes(p.mask, call, self.grain.block_bytes) if self._is_compiled else 0
         if self.has_rest:  # gradients of the output are copied to be scaled
-            task, whole = task + rows * p.value_width * a, whole + BYTES_PER_ROW * prod(p.lse_shape)
+            task, n_rows = task + rows * p.value_width * a, prod(p.lse_shape)
+            whole = max(BYTES_PER_ROW * n_rows, whole + 2 * a * n_rows)  # only a `Corrected` is held beside gradients
         return whole + self._bytes_of_run(sizes, result, task, self._scratch_bytes(call) + beside * a)
 
     @property
@@ -137,7 +138,7 @@ class BackwardCandidate(GradientCandidate):
             remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
         elif self.setting.output != "new" and self.gradient_bytes:
             remedy += "; give `into` a fourth array, for the gradient of the bias"
-        return remedy
+        return remedy + "; huge log-sum-exps take more, so hide keys by a mask and not by a bias" * self.has_rest
 
     def _of_rows_and_heads(self, call: CallShape, n_rows: int) -> int:
         """Bound the bytes that a call needs for its rows, over all heads, and for tables of its heads and entries."""

@@ -38,6 +38,7 @@ _MOST_SLOWDOWN = 1.15  # by uneven work
 _ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
 _TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
+_MANY_TASKS = 100  # of the leanest plan, whose Python code may then take many times as long as their arithmetic
 _MORE_ON_GPU = 3 << 30  # projected bytes, beyond the leanest plan, that larger blocks may take without a budget
 _AS_FAST, _AS_LEAN = 1.15, 1.05  # ratios up to which plans for a GPU count as equal
 
@@ -105,6 +106,7 @@ def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
     least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     remedy = "; or ".join([least.remedy, *least.setting.remedies_for_chunks(least_bytes)])
+    remedy += "; so many tasks are slow, so allow 16 MiB more than the least" * (least.n_tasks > _MANY_TASKS)
     raise BudgetError.of("memory", rule, format_bytes(memory), remedy).needing(least_bytes)
 
 
