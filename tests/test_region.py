@@ -2,10 +2,12 @@
 
 from dataclasses import replace
 from itertools import pairwise, product
+from tracemalloc import get_traced_memory
 
 import array_api_strict
 import numpy as np
 import pytest
+from allocations import traced
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -202,13 +204,19 @@ def test_small_gaps_between_visible_columns_are_computed_and_hidden() -> None:
 @given(region=regions(), width=st.integers(1, 400), data=st.data())
 def test_column_blocks_pack_what_is_seen_into_the_fewest_even_blocks(region, width: int, data) -> None:
     rows = data.draw(parts(sum(map(len, region.queries))))
-    blocks = column_blocks(region, rows, width)
+    blocks = list(column_blocks(region, rows, width))
     seen = [column for piece in region.seen(rows) for column in piece]
     assert [column for block in blocks for piece in block for column in piece] == seen
     assert all(piece for block in blocks for piece in block)
     sizes = [sum(map(len, block)) for block in blocks]
     assert len(sizes) == -(-len(seen) // width)
     assert not sizes or (max(sizes) <= width and max(sizes) - min(sizes) <= 1)
+
+
+def test_column_blocks_are_made_one_at_a_time() -> None:
+    with traced():
+        assert next(column_blocks(Region.whole(1, 10**6, NoMask()), range(1), 10)) == [range(10)]
+        assert get_traced_memory()[1] < 100_000
 
 
 @given(region=regions(), width=st.integers(1, 400))

@@ -15,7 +15,7 @@ from cqs.kernels.unlike_rows import unlike_rows_apart
 from cqs.schedule.block_sizes import LEAST_STEP, LONGEST_VECTOR
 from cqs.schedule.bundling import SMALL_ROWS, worth_one_piece
 from cqs.schedule.call_shape import CallShape
-from cqs.schedule.task import even_cuts
+from cqs.schedule.task import even_cuts, iter_even_cuts
 
 __all__ = [
     "column_blocks",
@@ -132,20 +132,18 @@ def grouped_rows(blocks: Sequence[range], most: int, extra: int = 0) -> Iterator
         yield together
 
 
-def column_blocks(region: Region, rows: range, width: int) -> list[list[range]]:
-    """Return the columns that `rows` see in blocks of at most `width` columns, each a list of ranges."""
+def column_blocks(region: Region, rows: range, width: int) -> Iterator[list[range]]:
+    """Yield the columns that `rows` see in blocks of at most `width` columns, each a list of ranges."""
     find = partial(columns_seen, region, rows)
     is_evaluated = not region.mask.has_edges  # pair by pair, which the next head need not repeat
     pieces = region.cached_columns.get(rows, find) if is_evaluated else find()
     starts = list(accumulate((len(piece) for piece in pieces), initial=0))  # positions in the packed columns
-    return [
-        [
+    for cut in iter_even_cuts(starts[-1], width):
+        yield [
             pieces[n][max(cut.start - starts[n], 0) : cut.stop - starts[n]]
             for n in range(bisect_right(starts, cut.start) - 1, bisect_left(starts, cut.stop))
             if pieces[n]
         ]
-        for cut in even_cuts(starts[-1], width)
-    ]
 
 
 def in_chunks(pieces: Sequence[range], sizes: Sequence[int]) -> list[tuple[int, range]]:

@@ -132,7 +132,7 @@ class _Call:
         groups = list(head_groups(batch, self.shape.kv_heads, self.shape.shared, self.block))
         self._look_at_values()
         for rows in self._row_blocks():
-            blocks = column_blocks(self.region, rows, self.block.columns)
+            blocks = list(column_blocks(self.region, rows, self.block.columns))
             for n, pieces in enumerate(blocks):
                 raise_if_stopped()
                 hidden = self._hidden(rows, pieces)

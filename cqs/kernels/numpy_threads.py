@@ -9,7 +9,6 @@ several blocks that share one copy of the keys.
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from math import prod
 from typing import Self
 
@@ -171,7 +170,10 @@ class Call:
 
     def columns(self, unit: Unit, region: Region, rows: range) -> list[list[range]]:
         """Return the blocks of columns that a block of rows sees; cached for all heads if they are few and alike."""
-        find = partial(column_blocks, region, rows, self.largest.columns)
+
+        def find() -> list[list[range]]:
+            return list(column_blocks(region, rows, self.largest.columns))
+
         if not self.masks_differ:
             return self._columns.get(rows, find)
         is_of_entry = self.largest.entries == self.region.mask.lead[-1] == 1

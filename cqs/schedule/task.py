@@ -19,6 +19,7 @@ __all__ = [
     "even_cuts",
     "group",
     "head_in_problem",
+    "iter_even_cuts",
     "largest_cut",
     "parts_of",
     "reads",
@@ -58,8 +59,13 @@ def even_cuts(n: int, most: int) -> list[range]:
     >>> even_cuts(10, 4)
     [range(0, 3), range(3, 6), range(6, 10)]
     """
+    return list(iter_even_cuts(n, most))
+
+
+def iter_even_cuts(n: int, most: int) -> Iterator[range]:
+    """Yield the ranges of `even_cuts` one at a time."""
     n_parts = -(-n // most)
-    return [range(i * n // n_parts, (i + 1) * n // n_parts) for i in range(n_parts)]
+    return (range(i * n // n_parts, (i + 1) * n // n_parts) for i in range(n_parts))
 
 
 def largest_cut(n: int, most: int) -> int:
