@@ -15,7 +15,7 @@ from test_local_masks import plan_of
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.masks import Causal, KeyLengths, SlidingWindow
+from cqs.masks import Causal, Documents, KeyLengths, SlidingWindow
 from cqs.testing import assert_exact_gradients
 
 S = 1 << 19
@@ -39,9 +39,11 @@ def test_a_part_has_all_queries_and_8_mib_of_sums(mask: Any) -> None:
     [
         {"workers": 2},
         {"strategy": "tiles"},
-        {"n_keys": S // 8},  # all parts would be held at once
+        {"n_keys": S // 8},  # little to save
         {"n_queries": S // 8, "n_keys": S // 4},  # the results would be mostly dq
         {"mask": SlidingWindow(99, offset=S - 32)},
+        {"mask": Documents([1] * 32, [S // 32] * 32)},  # sparse, but it reaches all keys
+        {"return_dkv": False},
         {"heads": 16},  # a single task holds little more than it returns
     ],
     ids=lambda options: next(iter(options)),
@@ -49,6 +51,11 @@ def test_a_part_has_all_queries_and_8_mib_of_sums(mask: Any) -> None:
 def test_other_calls_keep_their_few_tasks(options: dict[str, Any]) -> None:
     pytest.importorskip("numba")
     assert len(planned(**options)) <= 2
+
+
+def test_many_threads_get_smaller_parts_unless_they_would_hold_most_at_once() -> None:
+    assert [len(planned(engine=LocalEngine(n))) for n in (8, 32)] == [64, 128]
+    assert len(planned(engine=LocalEngine(64))) <= 64
 
 
 def test_a_part_has_several_chunks_of_a_file(tmp_path: Path) -> None:

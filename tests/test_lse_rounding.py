@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from allocations import traced
 from problems import DTYPES
+from test_local_masks import plan_of
 
 import cqs
 from cqs.errors import BudgetError
@@ -144,6 +145,15 @@ def test_many_rows_stay_within_their_allowance(dtype: str) -> None:
         rest = lse_rounding.rounding_errors(cqs.AttentionProblem.of(q, k, k), q, k, lse, **options)
         assert tracemalloc.get_traced_memory()[1] <= lse_rounding.BYTES_PER_ROW * n_rows
     np.testing.assert_allclose(rest, np.log(8), rtol=1e-6)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float64"])
+def test_the_least_budget_is_enough_to_find_the_errors_of_many_narrow_rows(dtype: str) -> None:
+    q, bias = np.zeros((1, 200_000, 2), dtype), np.full((1, 1), -1e30, "float64" if dtype == "float64" else "float32")
+    arguments = q, q, q[:, :4], q[:, :4], *cqs.attention(q, q[:, :4], q[:, :4], bias=bias, return_lse=True)
+    with pytest.raises(BudgetError) as refusal:
+        cqs.attention_backward(*arguments, bias=bias, memory=1)
+    plan_of(lambda: cqs.attention_backward(*arguments, bias=bias, memory=refusal.value.least_bytes))
 
 
 def test_a_hidden_row_needs_little_room_beside_the_gradients() -> None:

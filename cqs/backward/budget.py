@@ -30,7 +30,9 @@ _SLOPES = 6  # and how many more if PyTorch differentiates the changes
 _HEAD_BYTES, _ENTRY_BYTES = 200, 300  # in tables, for a head, and for the arrays of a batch entry and chunk
 _TABLE_SECONDS = 3e-4  # to make a table of the compiled loops
 _SMALL_SUMS = 128 << 20  # bytes, of all threads; saving them is not worth the time of more tasks
-_PART_BYTES, _HEAD_PART_BYTES = 8 << 20, 2 << 20  # least sums for a part of the keys: of all heads, and of each
+_LEAST_CUT_BYTES = 64 << 20  # of the sums of keys that are cut into parts
+_PART_BYTES, _HEAD_PART_BYTES = 8 << 20, 2 << 20  # of those of a part: best for all heads, and least for each
+_PARTS_A_THREAD = 8
 _MASK_BLOCKS = 4  # boolean blocks, one byte per pair, that say what is hidden
 
 
@@ -68,7 +70,8 @@ class BackwardCandidate(GradientCandidate):
         task += shared_table_bytes(p.mask, call, self.grain.block_bytes) if self._is_compiled else 0
         if self.has_rest:  # gradients of the output are copied to be scaled
             task, n_rows = task + rows * p.value_width * a, prod(p.lse_shape)
-            whole = max(BYTES_PER_ROW * n_rows, whole + 2 * a * n_rows)  # only a `Corrected` is held beside gradients
+            # first a call of attention with three results for each row, and then the gradients beside a `Corrected`
+            whole = max((BYTES_PER_ROW + 3 * a) * n_rows, whole + 2 * a * n_rows)
         return whole + self._bytes_of_run(sizes, result, task, self._scratch_bytes(call) + beside * a)
 
     @property
@@ -111,13 +114,19 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def key_parts(self) -> int:
-        """So many that their sums stay in the caches. Else tasks and threads would each hold dk and dv again."""
+        """So many that only a small share is held at a time. Else tasks and threads would each hold dk and dv again.
+
+        Keys are not cut for a sparse mask, which would be analysed again for each part, nor for a `score_mod`, whose
+        captured tensors get whole gradients in each task.
+        """
         p = self.problem
         of_a_head = p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
-        n_parts = min(prod(p.batch) * p.n_kv_heads * of_a_head // _PART_BYTES, of_a_head // _HEAD_PART_BYTES)
-        if n_parts <= 1 or self.setting.differentiates_scores:  # each task has whole gradients of captured tensors
+        n_bytes = prod(p.batch) * p.n_kv_heads * of_a_head * (self.has_dkv or self.is_staged)
+        if n_bytes < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
             return 1
-        return min(n_parts, most_key_parts(p))
+        wanted = max(n_bytes // _PART_BYTES, _PARTS_A_THREAD * self.setting.threads)
+        n_parts = min(wanted, of_a_head // _HEAD_PART_BYTES, most_key_parts(p))
+        return n_parts if n_parts > 1 and 2 * p.most_flops > p.flops_without_mask else 1
 
     @property
     def copied_bytes(self) -> int:

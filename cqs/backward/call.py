@@ -210,7 +210,7 @@ def attention_backward(
         16 and the last 4 queries of the first head are looked at, with at most 16 T keys, and only in calls without
         `softcap`, `bias` and `score_mod`. A mask must give each query at most 8 spans of keys by a rule, as windows,
         documents and padding do. q and k must be .npy files, or in main memory and computed as NumPy arrays.
-        Also if `is_complete` makes cqs normalise weights whose sum is below 0.9, by more than rounding.
+        Also if `is_complete` makes cqs normalise weights whose sum is below 1 / 1.1, by more than rounding.
 
     Notes
     -----

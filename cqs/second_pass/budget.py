@@ -106,7 +106,7 @@ def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
     least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     remedy = "; or ".join([least.remedy, *least.setting.remedies_for_chunks(least_bytes)])
-    remedy += "; so many tasks are slow, so allow 16 MiB more than the least" * (least.n_tasks > _MANY_TASKS)
+    remedy += "; allow 16 MiB more than the least, whose many tasks are slow" * (least.n_tasks > _MANY_TASKS)
     raise BudgetError.of("memory", rule, format_bytes(memory), remedy).needing(least_bytes)
 
 
