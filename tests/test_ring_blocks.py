@@ -54,7 +54,7 @@ def test_blocks_merge_into_the_whole(
     assert_exact(out, q, k, v, lse=lse, **whole)
 
 
-def test_blocks_with_one_seed_drop_the_same_pairs() -> None:
+def test_random_masks_with_one_seed_hide_the_same_pairs_in_every_block() -> None:
     q, v = np.zeros((1, 40, 4)), np.eye(40)[None]  # the output is the weights
     first, same, other = (cqs.attention(q + n, q, v, mask=Random(0.5, seed)) > 0 for n, seed in enumerate((1, 1, 2)))
     assert (first == same).all()

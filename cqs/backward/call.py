@@ -220,8 +220,8 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error, for which `memory` needs 80 bytes per row of the call. With `dlse` or
-    `is_complete`, rows from 128 on (2^36) may take a further pass, if `memory` has room for as much.
+    once more to recover its rounding error, for which `memory` needs about 100 bytes per row of the call. With `dlse`
+    or `is_complete`, rows from 128 on (2^36) may take a further pass, if `memory` has room for as much.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References
