@@ -171,7 +171,7 @@ def test_a_budget_that_is_too_small_says_what_would_do_and_how() -> None:
     x = np.zeros((4, 4000, 64), np.float32)
     with pytest.raises(BudgetError, match=r"at least [\d.]+ MiB .*got 1\.0 MiB; raise it, or give .* as `out=`"):
         cqs.attention(x, x, x, memory="1 MiB")
-    with pytest.raises(BudgetError, match=r"got 5\.0 MiB; raise it, or leave `workers` out"):
+    with pytest.raises(BudgetError, match=r"threads?\), got 5\.0 MiB; raise it, or leave `workers` out"):
         cqs.attention(x, x, x, memory="5 MiB", workers=1)
 
 
@@ -382,5 +382,5 @@ def test_keys_that_a_mask_leaves_may_be_streamed_in_larger_parts_than_all_keys()
 
 def test_an_output_is_not_suggested_if_there_is_one() -> None:
     x = np.zeros((4, 4000, 64), np.float32)
-    with pytest.raises(BudgetError, match=r"; raise it$"):
+    with pytest.raises(BudgetError, match=r"so many tasks are slow\), got 1\.0 MiB; raise it$"):
         cqs.plan(x, x, x, memory="1 MiB", out=np.empty_like(x))

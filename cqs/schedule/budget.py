@@ -31,6 +31,7 @@ from cqs.schedule.traffic import TaskReads, estimated_reads
 from cqs.units import format_bytes, format_bytes_up, plural
 
 __all__ = [
+    "MANY_TASKS",
     "MOST_WORKERS",
     "Candidate",
     "best_within",
@@ -42,6 +43,7 @@ __all__ = [
 ]
 
 MOST_WORKERS = 1_000_000
+MANY_TASKS = 100  # of the leanest plan, whose Python code may then take many times as long as their arithmetic
 _AS_FAST = 1.01  # relative run time up to which candidates count as equally fast
 _WORTH_HALF = 1.05  # relative run time that is accepted to read files half as much: the disk may be slow
 _GRAPH_SECONDS = 0.01  # for the graphs of a task: about three of 0.1 s, which the 30 layers of a model share
@@ -384,7 +386,8 @@ def too_small(
 def _described(way: Projection) -> str:
     heads = "all heads" if way.grain.kv_heads is None else plural(way.grain.kv_heads, "key head")
     threads = way.setting.threads if way.setting.is_one_by_one else way.setting.in_flight
-    return f"{way.strategy}, {plural(way.workers, 'task')} for {heads} at a time, {plural(threads, 'thread')}"
+    tasks, warning = plural(way.workers, "task"), "; so many tasks are slow" * (way.workers > MANY_TASKS)
+    return f"{way.strategy}, {tasks} for {heads} at a time, {plural(threads, 'thread')}{warning}"
 
 
 def _spread(choices: Sequence[int]) -> Sequence[int]:

@@ -16,7 +16,7 @@ from cqs.errors import BudgetError
 from cqs.masks.algebra import outline_of
 from cqs.problem import AttentionProblem
 from cqs.schedule import Grain, Plan, Scheduler, Setting
-from cqs.schedule.budget import MOST_WORKERS, settings_within, worker_choices
+from cqs.schedule.budget import MANY_TASKS, MOST_WORKERS, settings_within, worker_choices
 from cqs.schedule.head_choices import head_choices
 from cqs.schedule.lean import SMALL_BYTES, fewest_heads
 from cqs.schedule.local import LocalCut, Reach, local_choices
@@ -38,7 +38,6 @@ _MOST_SLOWDOWN = 1.15  # by uneven work
 _ASPECTS = 1.3, 4  # most keys of a task for each query, if it is cut by what the mask leaves
 _TEAMS = 1, 4  # sizes that any pass can use, and the compiled gradients of one head
 _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
-_MANY_TASKS = 100  # of the leanest plan, whose Python code may then take many times as long as their arithmetic
 _MORE_ON_GPU = 3 << 30  # projected bytes, beyond the leanest plan, that larger blocks may take without a budget
 _AS_FAST, _AS_LEAN = 1.15, 1.05  # ratios up to which plans for a GPU count as equal
 
@@ -106,7 +105,7 @@ def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
     least_bytes, least = min(((c.projected_bytes(), c) for family in families() for c in family), key=itemgetter(0))
     rule = f"be at least {format_bytes_up(least_bytes)} ({least.strategy}, {plural(least.workers, 'task')})"
     remedy = "; or ".join([least.remedy, *least.setting.remedies_for_chunks(least_bytes)])
-    remedy += "; allow 16 MiB more than the least, whose many tasks are slow" * (least.n_tasks > _MANY_TASKS)
+    remedy += "; allow 16 MiB more than the least, whose many tasks are slow" * (least.n_tasks > MANY_TASKS)
     raise BudgetError.of("memory", rule, format_bytes(memory), remedy).needing(least_bytes)
 
 
