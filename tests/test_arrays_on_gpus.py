@@ -35,6 +35,18 @@ def test_every_call_computes_on_the_device_of_its_arrays(machine: Machine) -> No
         assert_exact_gradients([gradient.get() for gradient in gradients], *[X[:, :50]] * 4)
 
 
+@pytest.mark.parametrize("how", [{}, {"workers": 3}, {"memory": "8 MiB"}])
+def test_the_gradient_of_queries_alone(machine: Machine, how: dict[str, Any]) -> None:
+    import cupy
+
+    x = cupy.asarray(X[:, :50])
+    results = cqs.attention(x, x, x, is_causal=True, return_lse=True)
+    dq, *others = cqs.attention_backward(x, x, x, x, *results, is_causal=True, return_dkv=False, **how)
+    assert others == [None, None]
+    _, dk, dv = cqs.attention_backward(x, x, x, x, *results, is_causal=True)
+    assert_exact_gradients([gradient.get() for gradient in (dq, dk, dv)], *[X[:, :50]] * 4, is_causal=True)
+
+
 def test_gradients_of_cupy_arrays_take_no_score_mod(machine: Machine) -> None:
     import cupy
 

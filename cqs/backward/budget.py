@@ -86,8 +86,8 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def relative_work(self) -> float:
-        """Five matrix products, where attention has two."""
-        return 2.5
+        """Five matrix products, or three without dk and dv, where attention has two."""
+        return 1.5 + self.has_dkv
 
     @property
     def call_parts(self) -> int:
@@ -134,8 +134,9 @@ class BackwardCandidate(GradientCandidate):
         p = self.problem
         if not (self.is_staged or holds_copies(p, self.setting)):
             return 0
-        n_numbers = p.input_bytes(self.sizes.query_rows, self.sizes.key_tokens) // p.itemsize
-        return n_numbers * (DTYPES[p.accumulator_dtype].itemsize + p.itemsize * self.is_staged)
+        rows, keys = self.sizes.query_rows, self.sizes.key_tokens
+        sums = p.input_bytes(rows, keys * self.has_dkv) // p.itemsize * DTYPES[p.accumulator_dtype].itemsize
+        return sums + p.input_bytes(rows, keys) * self.is_staged
 
     @property
     def remedy(self) -> str:
