@@ -14,7 +14,7 @@ from test_teams import plan_of
 import cqs
 from cqs.cli import main
 from cqs.engines import LocalEngine
-from cqs.errors import ShapeError
+from cqs.errors import BudgetError, ShapeError
 from cqs.masks import Causal, KeyLengths, Predicate, Sinks, SlidingWindow
 from cqs.schedule.plan_cache import forget_plans
 from cqs.shortcut import forget_shortcuts
@@ -193,3 +193,30 @@ def test_wrong_shapes_are_refused_before_the_output_of_a_layer_is_allocated() ->
     q = torch.ones(1, 1024, 2, 8, dtype=torch.bfloat16).transpose(1, 2).expand(1 << 36, -1, -1, -1)
     with pytest.raises(ShapeError):
         scaled_dot_product_attention(q, q[..., :4], q)
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+@pytest.mark.parametrize("is_of_transformers", [False, True])
+def test_a_budget_counts_the_output_of_a_layer_and_no_copy_is_made(is_of_transformers: bool, is_trained: bool) -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.huggingface.attention import _attention
+
+    x = torch.randn(256, 16, 8, 40, generator=torch.Generator().manual_seed(0)).transpose(1, 2)
+    x.requires_grad_(is_trained)
+
+    def layer(memory: int | None) -> Any:
+        if is_of_transformers:
+            attend = _attention({"memory": memory}, frozenset())
+            return attend(torch.nn.Module(), x, x, x, None, is_causal=False)[0].transpose(1, 2)
+        return cqs.autograd.scaled_dot_product_attention(x, x, x, memory=memory)
+
+    with pytest.raises(BudgetError, match="for attention and its output") as refusal:
+        layer(x.nbytes // 2)
+    memory = refusal.value.least_bytes + MIB
+    assert memory < 2 * x.nbytes
+    assert x.nbytes + peak_of(partial(layer, memory)) <= memory  # PyTorch's allocations are not traced
+    with torch.autograd.profiler.profile() as profile:
+        out = layer(memory)
+    assert "aten::clone" not in {event.name for event in profile.function_events}
+    assert out.stride() == x.stride()
+    assert_exact(out.detach(), *[x.detach()] * 3)

@@ -9,7 +9,7 @@ from inspect import unwrap
 from typing import TYPE_CHECKING, Any, Literal, Never, Unpack, overload
 
 import cqs.api
-from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
+from cqs.autograd.layout import is_better_by_tokens, write_by_tokens
 from cqs.autograd.mask_copies import unchanging
 from cqs.backend.arrays import is_dual, is_tensor, may_have_derivative
 from cqs.backend.cuda_libraries import import_cupy
@@ -186,10 +186,8 @@ def _attention(
         keywords["backend"] = backend
     # autograd takes a third of a short call; but only with it does `memory` leave out the output of 16-bit tensors
     if is_plain and memory is None and not is_trained:
-        out = empty_by_tokens(q, k, v, q.dtype) if by_tokens else None
-        return cqs.api.attention(
-            q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, out=out, **keywords
-        )
+        plain: Callable[..., Any] = partial(write_by_tokens, dtype=q.dtype) if by_tokens else cqs.api.attention
+        return plain(q, k, v, mask=mask, bias=bias, sink_logits=sink_logits, return_lse=return_lse, **keywords)
     problem, uses = AttentionProblem.of(q, k, v), None  # checks the arguments before anything is allocated
     if score_mod is not None:  # here, where gradients are on
         with hidden_from_checkpoints():

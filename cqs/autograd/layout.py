@@ -3,11 +3,13 @@
 from math import prod
 from typing import Any
 
+import cqs.api
 from cqs.problem import AttentionProblem
 from cqs.schedule.lean import SMALL_BYTES
+from cqs.second_pass.budget import budget_beside
 from cqs.types import Array
 
-__all__ = ["empty_by_tokens", "is_better_by_tokens"]
+__all__ = ["is_better_by_tokens", "write_by_tokens"]
 
 _KEYS_A_THREAD = 256  # from which a row takes much longer to compute on all threads than to copy on one
 
@@ -15,19 +17,31 @@ _KEYS_A_THREAD = 256  # from which a row takes much longer to compute on all thr
 def is_better_by_tokens(q: Array, v: Array, memory: int | str | None) -> bool:
     """Whether to write the output in that layout at once, which saves a copy of it.
 
-    Short calls are faster with the copy, and a budget would not count an output that it is given.
+    Short calls are faster with the copy, but a budget may have no room for it.
     """
     import torch
 
-    if memory is not None or not q.ndim == v.ndim == 4 or 4 * prod(q.shape[:-1]) * v.shape[-1] <= SMALL_BYTES:
+    if not q.ndim == v.ndim == 4 or not q.is_cpu:
+        return False
+    if memory is not None:
+        return bool(min(q.shape[1:3]) > 1)  # else both layouts are the same
+    if 4 * prod(q.shape[:-1]) * v.shape[-1] <= SMALL_BYTES:
         return False
     is_copied_anyway = q.dtype in (torch.float16, torch.bfloat16)
-    return bool(q.is_cpu and (is_copied_anyway or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads()))
+    return bool(is_copied_anyway or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads())
 
 
-def empty_by_tokens(q: Array, k: Array, v: Array, dtype: Any) -> Array:
-    """Allocate such an output. It is not a view, which an autograd function should not return."""
+def write_by_tokens(
+    q: Array, k: Array, v: Array, dtype: Any, *, memory: int | str | None = None, **options: Any
+) -> Any:
+    """Call `cqs.attention` with a new output in that layout, which counts towards `memory` if it has the dtype of q.
+
+    The output is not a view, which an autograd function should not return.
+    """
     import torch
 
     B, H, T, E = AttentionProblem.of(q, k, v).out_shape  # checks them before anything is allocated
-    return torch.empty_strided((B, H, T, E), (T * H * E, E, H * E, 1), dtype=dtype, device=q.device)
+    out = torch.empty_strided((B, H, T, E), (T * H * E, E, H * E, 1), dtype=dtype, device=q.device)
+    held = out.nbytes if dtype == q.dtype else 0
+    with budget_beside(memory, held, "for attention and its output") as left:
+        return cqs.api.attention(q, k, v, out=out, memory=left, **options)

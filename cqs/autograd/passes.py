@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
 import cqs.api
 import cqs.tangents
-from cqs.autograd.layout import empty_by_tokens
+from cqs.autograd.layout import write_by_tokens
 from cqs.backend.arrays import is_tensor, plain_arithmetic
 from cqs.backend.dlpack import borrowed
 from cqs.backward import attention_backward
@@ -97,14 +98,13 @@ def forward(
 
     q, k, v = (x.detach() for x in (q, k, v))
     is_narrow, shape = q.dtype in (torch.float16, torch.bfloat16), (*q.shape[:-1], v.shape[-1])
+    attend: Callable[..., tuple[Array, Array]]
     if by_tokens:
-        wide = empty_by_tokens(q, k, v, torch.float32 if is_narrow else q.dtype)
+        attend = partial(write_by_tokens, dtype=torch.float32 if is_narrow else q.dtype)
     else:
         wide = torch.empty(shape, dtype=torch.float32, device=q.device) if is_narrow else None
-    out_and_lse: tuple[Array, Array] = cqs.api.attention(
-        q, k, v, **options, **changing.options(), out=wide, return_lse=True
-    )
-    return out_and_lse
+        attend = partial(cqs.api.attention, out=wide)
+    return attend(q, k, v, **options, **changing.options(), return_lse=True)
 
 
 def backward(

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import cqs.api
 from cqs.autograd.call import attention_by_tokens, check_backend, is_differentiated
-from cqs.autograd.layout import empty_by_tokens, is_better_by_tokens
+from cqs.autograd.layout import is_better_by_tokens, write_by_tokens
 from cqs.autograd.sdpa import mask_or_bias
 from cqs.backend.arrays import is_tensor
 from cqs.backend.dlpack import in_autocast
@@ -141,8 +141,8 @@ def _attention(
             attend: Callable[..., tuple[Array, Array]] = partial(attention_by_tokens, dropout_p=dropout)
         else:
             by_tokens = is_better_by_tokens(query, value, options.get("memory"))
-            target = empty_by_tokens(query, key, value, query.dtype) if by_tokens else None
-            attend = partial(cqs.api.attention, out=target, backend=backend if query.is_cuda else None)
+            attend = partial(write_by_tokens, dtype=query.dtype) if by_tokens else cqs.api.attention
+            attend = partial(attend, backend=backend if query.is_cuda else None)
             query, key, value = (x.detach() for x in (query, key, value))
             score_arrays = {name: None if x is None else x.detach() for name, x in score_arrays.items()}
         scoring = {"mask": mask, "scale": scaling, "softcap": softcap or None, **score_arrays}

@@ -220,10 +220,10 @@ def _local_plan(
 
 @contextmanager
 def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator[int | None]:
-    """Yield what a budget leaves for a call of attention before the pass. Its error is about the whole budget."""
+    """Yield what a budget leaves for a call of attention beside `held` bytes. Its error is about the whole budget."""
     n_bytes = None if memory is None else parse_bytes("memory", memory)
     try:
-        yield None if n_bytes is None else n_bytes - held
+        yield None if n_bytes is None else max(n_bytes - held, 0)
     except BudgetError as error:
         if n_bytes is None or error.least_bytes is None:
             raise
