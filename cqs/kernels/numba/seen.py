@@ -91,7 +91,8 @@ class BlockTables:
         """
         fit_together = sum(map(len, blocks)) <= self._most_rows  # one table is faster than several
         may_be_whole = self.region.mask.has_edges and self._are_runs_chunks
-        may_be_whole = may_be_whole and not (fit_together and any(map(self.region.hides_from, blocks)))
+        if fit_together and self.region.is_masked:
+            may_be_whole = may_be_whole and not any(map(self.region.hides_from, blocks))
         runs = whole_runs(self.region, blocks, self.most_keys) if may_be_whole else [None] * len(blocks)
         if None in runs and fit_together:
             yield from self._by_rows(blocks)

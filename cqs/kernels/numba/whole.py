@@ -15,7 +15,7 @@ Runs = tuple[int, ...]  # indices of runs of keys
 
 def whole_runs(region: Region, blocks: Sequence[range], most_keys: int) -> list[Runs | None]:
     """Return the runs of keys that each block sees; None unless its rows see all of them, at most `most_keys` keys."""
-    places = list(map(region.runs_met, blocks))
+    places = [range(1)] * len(blocks) if len(region.queries) == 1 else list(map(region.runs_met, blocks))
     answers: dict[range, Runs | None] = {}
     for place, rows in dict(zip(places, blocks, strict=True)).items():  # one block answers for all of its runs
         runs = tuple([j for j, keys in enumerate(region.keys) if keys and (place.start, j) not in region.foreign])
