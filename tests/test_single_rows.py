@@ -12,6 +12,7 @@ import cqs
 from cqs.engines import LocalEngine
 from cqs.kernels.numba import kernel
 from cqs.masks import Dense
+from cqs.schedule.call_shape import CallShape
 from cqs.testing import assert_exact
 
 N = 1100
@@ -92,3 +93,11 @@ def test_rows_of_a_transposed_array_stay_together() -> None:
             assert cut(mask, 400, N, 2).variation.has_single_rows == are_alone
         bound = Dense(seen).bind((), 2, 400, N)
         assert bound.at((1,)).storage is bound.storage
+
+
+@pytest.mark.parametrize(("S", "H", "are_alone"), [(512, 8, False), (512, 16, True), (64, 128, True), (32, 128, False)])
+def test_many_heads_gather_from_fewer_keys_and_plans_know_it(S: int, H: int, are_alone: bool) -> None:
+    mask = Dense(chosen(0.02, 400, S))
+    assert cut(mask, 400, S, H).variation.has_single_rows == are_alone
+    plan = cqs.plan((H, 400, 64), (1, S, 64), (1, S, 64), mask=mask, workers=1)
+    assert CallShape.of(plan.problem, plan.grain, plan.sizes).may_split_rows == are_alone

@@ -98,13 +98,13 @@ def forward(
 
     q, k, v = (x.detach() for x in (q, k, v))
     is_narrow, shape = q.dtype in (torch.float16, torch.bfloat16), (*q.shape[:-1], v.shape[-1])
-    attend: Callable[..., tuple[Array, Array]]
     if by_tokens:
         attend = partial(write_by_tokens, dtype=torch.float32 if is_narrow else q.dtype)
     else:
         wide = torch.empty(shape, dtype=torch.float32, device=q.device) if is_narrow else None
         attend = partial(cqs.api.attention, out=wide)
-    return attend(q, k, v, **options, **changing.options(), return_lse=True)
+    out_and_lse: tuple[Array, Array] = attend(q, k, v, **options, **changing.options(), return_lse=True)
+    return out_and_lse
 
 
 def backward(

@@ -12,7 +12,6 @@ from cqs.schedule.settings import Grain, largest_block
 from cqs.schedule.sizes import TaskSizes
 
 __all__ = [
-    "FEW_KEYS_OF_A_ROW",
     "LEAST_ROWS",
     "LEAST_UNITS",
     "SHARED_FLOPS",
@@ -20,12 +19,14 @@ __all__ = [
     "effort",
     "heads_for_threads",
     "may_scatter",
+    "pays_for_a_block",
 ]
 
 SHARED_FLOPS = 50_000_000  # least work for another thread, less than a millisecond
 LEAST_UNITS = 8  # pieces to cut work into for several threads, if there is enough of it
 LEAST_ROWS = 16  # queries per key head for which reading the keys takes as long as computing
-FEW_KEYS_OF_A_ROW = 512  # that a row computes in less time than it takes to be a block of its own
+_FEW_KEYS_OF_A_ROW = 512  # that a row computes in less time than it takes to be a block of its own
+_HALF_A_VECTOR = 8  # of heads; a single row takes as long with fewer
 
 
 def effort(kv_heads: int, rows: int, n_keys: int, width: int) -> int:
@@ -39,6 +40,11 @@ def heads_for_threads(n_blocks: int, rows: int, shared: int) -> int:
     Several remain for the threads, unless few rows would then read the same keys several times.
     """
     return max(n_blocks // LEAST_UNITS, min(LEAST_ROWS // rows, shared), 1)
+
+
+def pays_for_a_block(n_keys: int, n_heads: int) -> bool:
+    """Whether one query of so many heads, which share keys and mask, has enough work to gather its own keys."""
+    return n_keys * max(n_heads // _HALF_A_VECTOR, 1) > _FEW_KEYS_OF_A_ROW
 
 
 def may_scatter(mask: Mask) -> bool:
@@ -132,6 +138,7 @@ class CallShape:
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
         """Return the sizes of the largest calls of tasks with this grain and these sizes."""
         n_entries, kv_heads = largest_block(p, grain)
+        may_gather = pays_for_a_block(sizes.call_keys, p.n_heads // p.n_kv_heads) and _has_array_of_pairs(p.mask)
         return cls(
             batch=n_entries,
             kv_heads=kv_heads,
@@ -148,7 +155,7 @@ class CallShape:
             is_evaluated=not p.mask.has_edges,
             query_step=p.mask.query_step,
             n_edges=p.mask.n_edges,
-            may_split_rows=may_scatter(p.mask) or (sizes.call_keys > FEW_KEYS_OF_A_ROW and _has_array_of_pairs(p.mask)),
+            may_split_rows=may_scatter(p.mask) or may_gather,
             masks_differ=not p.mask.is_shared,
             n_unlike_blocks=_n_unlike_blocks(p.mask, sizes.call_rows, sizes.call_keys),
         )

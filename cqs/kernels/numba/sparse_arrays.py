@@ -15,7 +15,7 @@ from cqs.masks.algebra import outline_of
 from cqs.masks.mask import MOST_SEGMENTS
 from cqs.masks.runs import in_both, merged
 from cqs.schedule.block_sizes import LONGEST_VECTOR, PANEL, TILE_KEYS
-from cqs.schedule.call_shape import FEW_KEYS_OF_A_ROW
+from cqs.schedule.call_shape import pays_for_a_block
 from cqs.storage import Storage
 from cqs.types import Booleans, Integers
 
@@ -44,7 +44,7 @@ def are_rows_better_alone(region: Region, array: MaskArray, n_heads: int, n_join
     time, so it takes all samples. For a no, a small call takes few.
     """
     n_pairs = n_heads * region.n_rows * region.n_columns
-    if array.is_of_keys or region.n_rows <= 1 or n_pairs < _FEW_PAIRS or region.n_columns <= FEW_KEYS_OF_A_ROW:
+    if array.is_of_keys or region.n_rows <= 1 or n_pairs < _FEW_PAIRS or not pays_for_a_block(region.n_columns, n_joined):
         return False
     if array.storage is Storage.TRANSPOSED:  # a row would read a cache line for each key
         return False
