@@ -13,6 +13,7 @@ from cqs.masks.conversion import LowerRight
 from cqs.masks.documents import Documents
 from cqs.masks.key_lists import KeyLists
 from cqs.masks.mask import Coverage, Mask
+from cqs.masks.neighborhoods import Neighborhood
 from cqs.masks.padding import KeyLengths
 from cqs.masks.random_pairs import Random
 from cqs.masks.ranges import Ranges
@@ -27,6 +28,7 @@ __all__ = [
     "KeyLengths",
     "KeyLists",
     "Mask",
+    "Neighborhood",
     "NoMask",
     "Not",
     "Or",
@@ -42,8 +44,11 @@ __all__ = [
 
 _KINDS: dict[str, type[Mask]] = {
     cls.__name__: cls
-    for cls in (NoMask, Causal, LowerRight, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Random, And, Or, Not)
-}
+    for cls in (
+        NoMask, Causal, LowerRight, SlidingWindow, PrefixLM, Sinks, Documents, KeyLengths, Neighborhood, Random,
+        And, Or, Not,
+    )
+}  # fmt: skip
 
 
 def is_json(mask: Mask) -> bool:

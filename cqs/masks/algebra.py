@@ -19,6 +19,7 @@ from cqs.masks.complement import OF_FIRST_KEYS, Not
 from cqs.masks.conversion import as_mask
 from cqs.masks.key_lists import KeyLists
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
+from cqs.masks.neighborhoods import Neighborhood
 from cqs.masks.ranges import Ranges
 from cqs.masks.runs import MOST_GAP, in_both, merged
 from cqs.masks.spans import FEW_SPANS, covered
@@ -388,7 +389,7 @@ def outline_of(mask: Mask) -> Mask:
     if mask.has_edges:
         return mask
     if not isinstance(mask, _Pair):
-        return NoMask()
+        return mask.outline if type(mask) is Neighborhood else NoMask()
     outlines = [outline_of(part) for part in mask.parts()]
     if isinstance(mask, And):
         return intersection([part for part in outlines if not part.hides_nothing])

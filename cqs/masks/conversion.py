@@ -25,6 +25,7 @@ _EXAMPLES = {
     "Documents": "Documents([700, 300])",
     "KeyLengths": "KeyLengths([400, 250])",
     "KeyLists": "KeyLists(indices)",
+    "Neighborhood": "Neighborhood((height, width), kernel_size=7)",
     "Predicate": "Predicate(lambda b, h, q_idx, k_idx: k_idx <= q_idx)",
     "PrefixLM": "PrefixLM(100)",
     "Random": "Random(0.1)",

@@ -80,6 +80,7 @@ CHAPTERS = (
                         "PrefixLM",
                         "Sinks",
                         "Documents",
+                        "Neighborhood",
                         "Ranges",
                         "KeyLists",
                         "Blocks",
