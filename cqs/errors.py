@@ -120,6 +120,7 @@ _ELSEWHERE = {
     "enable_gqa": "leave it out, as grouped heads follow from the shapes",
     "key_padding_mask": "write `mask=~key_padding_mask[:, None, None]`, since True means visible here",
     "key_value_seq_lengths": "write `mask=cqs.masks.KeyLengths(lengths)`",
+    **dict.fromkeys(("kernel_size", "dilation"), "write `mask=cqs.masks.Neighborhood(shape, kernel_size, ...)`"),
     "local_window_size": "write `mask=cqs.masks.SlidingWindow(left, right)`; one number of JAX stands for both",
     "logits_soft_cap": "it is called `softcap` here",
     **dict.fromkeys(("max_seqlen_k", "max_seqlen_q"), "leave it out, as it follows from the lengths of documents"),

@@ -11,14 +11,15 @@ import numpy as np
 import pytest
 
 import cqs
-from cqs.errors import OptionError
+from cqs.errors import CQSError, OptionError
 from cqs.functions.used_values import uses_compiled
-from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate, Random, Ranges
+from cqs.masks import Blocks, Causal, Dense, Documents, KeyLengths, KeyLists, Predicate, Random, Ranges, SlidingWindow
 from cqs.scores import ALiBi
 from cqs.testing import assert_exact
 
 QKV = np.random.default_rng(0).standard_normal((3, 2, 3, 40, 8), np.float32)
 ENTRIES, HEADS, QUERIES, KEYS = np.ogrid[:2, :3, :40, :40]
+SPARSE = SimpleNamespace(shape=(40, 40), dtype=np.dtype(bool), toarray=None)
 
 
 def test_the_sum_of_a_tensor_and_tokens_may_be_compared_with_tokens() -> None:
@@ -185,3 +186,19 @@ def test_no_other_field_of_a_plan_gets_its_default(part: str, name: str) -> None
     del values[part][name]
     with pytest.raises(OptionError, match=name):
         cqs.Plan.from_json(json.dumps(values))
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (partial(SlidingWindow, (3, 3)), "in an image use `Neighborhood`, and for a window of each head `Ranges`"),
+        (partial(cqs.attention, *QKV, kernel_size=7), "mask=cqs.masks.Neighborhood"),
+        (partial(Blocks, np.ones((4, 2), int), 10), "given the numbers of chosen blocks, set these to True"),
+        (partial(cqs.attention, *QKV, mask=SPARSE), "their numbers as `KeyLists`"),
+        (partial(KeyLists, SPARSE), "give the columns of each row's entries"),
+        (partial(cqs.attention, *QKV, bias=QKV[0, ..., 0]), r"for each key is `x\[\.\.\., None, :\]`"),
+    ],
+)
+def test_other_forms_of_a_sparse_pattern_are_refused_with_the_one_to_use(call: Any, advice: str) -> None:
+    with pytest.raises(CQSError, match=advice):
+        call()

@@ -157,6 +157,8 @@ class SlidingWindow(_Band):
     def __post_init__(self) -> None:
         for name in ("left", "right"):
             remedy = "it counts the keys that are seen on that side; for no limit, give the number of queries plus keys"
+            if isinstance(getattr(self, name), (tuple, list)):
+                remedy = "for windows in an image use `Neighborhood`, and for a window of each head `Ranges`"
             object.__setattr__(self, name, min(whole_number(name, getattr(self, name), 0, remedy), FARTHEST))
         object.__setattr__(self, "offset", entries("offset", self.offset, _whole))
 

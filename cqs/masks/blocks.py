@@ -77,7 +77,7 @@ class Blocks(Deferrable):
 
     @untraced
     def __post_init__(self) -> None:
-        remedy = "compare numbers to make it, as in `top_blocks > 0`"
+        remedy = "given the numbers of chosen blocks, set these to True, as by `np.put_along_axis` or `scatter`"
         layout = booleans_of("layout", self.layout, "(..., blocks of queries, blocks of keys)", remedy)
         object.__setattr__(self, "size", _pair(self.size))
         layout = layout.copy()

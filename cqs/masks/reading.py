@@ -13,6 +13,7 @@ from cqs.types import Booleans
 
 __all__ = ["booleans_of", "is_traced", "read_array", "read_tensor"]
 
+_AS_LISTS = ", or for single keys their numbers as `KeyLists`"
 _MOST_LOADED = 1 << 20  # elements of a lazy matrix; no budget counts them
 
 
@@ -52,7 +53,9 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
     if bool(is_dask_array(array)) and not is_lazy:  # whose chunks may have masks
         array = array.compute()
     if hasattr(array, "toarray") and not isinstance(array, np.ndarray):  # anndata gives its dense views that method
-        rule, remedy = "have a value for every pair", "give `x.toarray()`"
+        rule, remedy = "have a value for every pair", "give `x.toarray()`" + _AS_LISTS * (name == "mask")
+        if name == "indices":
+            rule, remedy = "be lists of keys", "give the columns of each row's entries, and fill short rows with -1"
         raise BackendError.of(name, rule, f"{type(array).__name__}, which is sparse", remedy)
     if is_lazy or (hasattr(array, "shape") and not is_array_api_obj(array)):
         rule = "be an array in memory, or a memory map"
@@ -72,7 +75,7 @@ def read_array(name: str, array: Any) -> npt.NDArray[Any]:
         remedy = "move it to main memory; make masks outside `torch.func`, or give a tensor itself if it is of bool"
         remedy = "make the mask again: it is left over from a trace" if hasattr(array, "fake_mode") else remedy
         if "to_dense" in got:
-            remedy = "give `x.to_dense()`" + ", or for single keys their numbers as `KeyLists`" * (name == "mask")
+            remedy = "give `x.to_dense()`" + _AS_LISTS * (name == "mask")
         raise BackendError.of(name, "be an array that NumPy can read", got, remedy) from None
 
 

@@ -224,4 +224,5 @@ def check_bias_shape(bias: Array | Relative, problem: AttentionProblem, remedy: 
             raise ShapeError.of("bias", rule, f"shape {shape}", remedy or usual)
     elif len(shape) < 2 or not broadcasts(shape, (*heads, T, S)):
         rule = f"have two axes or more, which broadcast to (*B, H, T, S) = {(*heads, T, S)}"
-        raise ShapeError.of("bias", rule, f"shape {shape}", remedy or "axes of length 1 stand for all, as in `x[None]`")
+        usual = "axes of length 1 stand for all, so a number for each key is `x[..., None, :]`"
+        raise ShapeError.of("bias", rule, f"shape {shape}", remedy or usual)
