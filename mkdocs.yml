@@ -64,6 +64,8 @@ nav:
       - Models of PyTorch: how-to/pytorch.md
       - Models of Hugging Face: how-to/huggingface.md
       - JAX: how-to/jax.md
+      - Images and video: how-to/images-and-video.md
+      - Long-context models: how-to/long-context-models.md
       - Decoding: how-to/decoding.md
       - Where attention goes: how-to/attention-maps.md
       - Kernel regression: how-to/kernel-regression.md
