@@ -17,7 +17,9 @@ from cqs.kernels.numba.steps import StepBytes, step_bytes, tables_of_block, tabl
 from cqs.kernels.numba.tables import ALL_SEEN, BOUNDED, FLAGGED, Tables
 from cqs.kernels.numba.whole import Runs, table_of_whole_runs, whole_runs
 from cqs.kernels.region import Region
-from cqs.masks import Coverage
+from cqs.masks import Coverage, Neighborhood
+from cqs.masks.algebra import parts_of
+from cqs.masks.complement import OF_FIRST_KEYS
 from cqs.masks.mask import MOST_PAIRS
 from cqs.schedule.block_sizes import BITS, SPAN_BYTES, TILE_KEYS, WORD_BYTES, pairs_at_once
 from cqs.types import Integers
@@ -27,6 +29,7 @@ __all__ = ["MOST_KEYS", "BlockTables"]
 MOST_KEYS = 1 << 22  # of a piece, which are counted in float32
 _BOUND_BYTES = 24  # bytes for a row that sees part of a run: two int64 bounds, later stored as two int32
 _EVALUATED_ROWS = 32  # at a time, if there are enough keys: NumPy is slow for many short rows
+_TIMES_LEANER = 4  # the pairs of a neighborhood that fit in the memory for evaluating one of any mask
 _MOST_UNSPLIT = 4  # evaluations of a mask, which take about as long as to find the parts that need none
 _LEAST_ASKED_AGAIN = 16  # the same, from which it is worth asking whether rows see contiguous keys of a half
 
@@ -239,11 +242,18 @@ class BlockTables:
 
     def _words(self, rows: range, columns: range, most_pairs: int) -> Words:
         """Return the flags of a rectangle, for which the mask is evaluated some rows at a time."""
-        words, height = np.empty((n_words(len(columns)), len(rows)), np.uint32), max(most_pairs // len(columns), 1)
+        words = np.empty((n_words(len(columns)), len(rows)), np.uint32)
+        height = max(most_pairs * (_TIMES_LEANER if self._is_lean else 1) // len(columns), 1)
         for n in range(0, len(rows), height):
             raise_if_stopped()  # a slow function may take long
             words[:, n : n + height] = words_of(self.region.evaluated(rows[n : n + height], columns))
         return words
+
+    @lazy_property
+    def _is_lean(self) -> bool:
+        """Whether the mask is a neighborhood, whose pairs take a few bytes each, or one with padding."""
+        mask = self.region.mask
+        return not mask.has_edges and all(type(x) in (Neighborhood, *OF_FIRST_KEYS) for x in parts_of(mask))
 
     def _pairs_at_once(self, rows: range) -> int:
         """Return for how many pairs a mask with edges is evaluated at a time: for few rows as many as for a block."""
