@@ -210,7 +210,7 @@ def test_a_budget_counts_the_output_of_a_layer_and_no_copy_is_made(is_of_transfo
             return attend(torch.nn.Module(), x, x, x, None, is_causal=False)[0].transpose(1, 2)
         return cqs.autograd.scaled_dot_product_attention(x, x, x, memory=memory)
 
-    with pytest.raises(BudgetError, match="for attention and its output") as refusal:
+    with pytest.raises(BudgetError, match=r"at least .* \(tiles, ") as refusal:
         layer(x.nbytes // 2)
     memory = refusal.value.least_bytes + MIB
     assert memory < 2 * x.nbytes
@@ -220,3 +220,13 @@ def test_a_budget_counts_the_output_of_a_layer_and_no_copy_is_made(is_of_transfo
     assert "aten::clone" not in {event.name for event in profile.function_events}
     assert out.stride() == x.stride()
     assert_exact(out.detach(), *[x.detach()] * 3)
+
+
+def test_a_layer_copies_a_small_output_and_refuses_a_huge_one_before_it_is_allocated() -> None:
+    torch = pytest.importorskip("torch")
+    from cqs.autograd.layout import is_better_by_tokens
+
+    q = torch.ones(1, 1024, 2, 8).transpose(1, 2)
+    assert [is_better_by_tokens(q, q, n * q.nbytes) for n in (3, 4)] == [True, False]
+    with pytest.raises(BudgetError, match="leave `workers` out"):
+        cqs.autograd.scaled_dot_product_attention(*[q.expand(1 << 30, -1, -1, -1)] * 3, memory="1 GiB", workers=7)

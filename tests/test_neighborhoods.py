@@ -20,6 +20,7 @@ from cqs.errors import BudgetError, OptionError, ShapeError
 from cqs.masks import Causal, Coverage, Dense, Neighborhood, NoMask, SlidingWindow, mask_from_dict
 from cqs.masks.algebra import outline_of
 from cqs.masks.spans import cuts_of, pairs_of
+from cqs.schedule.plan_cache import is_cacheable
 from cqs.scores import Relative
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -30,6 +31,7 @@ LARGE = {
     "video": VIDEO,
     "tiles": Neighborhood((8, 16, 16), (6, 12, 12), stride=(2, 4, 4), n_after=100),
     "frames": Neighborhood((7, 15, 20), (3, 15, 20), n_before=5),
+    "columns": Neighborhood((30, 1, 70), (30, 1, 1), is_causal=True),
     "long": Neighborhood((2100,), 9, dilation=7),
 }
 
@@ -171,6 +173,37 @@ def test_plans_of_a_long_video_leave_out_far_frames() -> None:
     assert problem.most_flops == problem.flops_without_mask * 5 // 300
 
 
+@pytest.mark.parametrize(
+    ("shape", "size", "most_spans"),
+    [
+        ((64, 32, 32), (64, 1, 1), 64),
+        ((128, 128), 31, 31),
+        ((16, 32, 32), (3, 5, 5), 15),
+        ((16, 32, 32), (9, 15, 15), 0),
+        ((16, 32, 32), (9, 32, 32), 1),
+        ((600, 100), (600, 1), 0),
+    ],
+)
+def test_lines_are_spans_if_they_are_few_or_far_apart(shape: tuple[int, ...], size: Any, most_spans: int) -> None:
+    assert Neighborhood(shape, size).most_spans == most_spans
+
+
+@pytest.mark.parametrize("width", [3, 100])
+def test_the_reach_of_very_many_lines_takes_little_memory(width: int) -> None:
+    mask = Neighborhood((300, 300, width), (300, 300, 1))
+    with tracing():
+        assert mask.reach(range(1000), range(5000))
+        assert tracemalloc.get_traced_memory()[1] < MIB // 4
+
+
+def test_a_mask_without_edges_keeps_its_plan_and_ignores_axes_of_length_one() -> None:
+    x = np.ones((1, 400, 4))
+    mask = Neighborhood(np.array([1, 40, 10]), (1, 3, 3), dilation=(1, 1, 2)) & Causal()
+    problem = cqs.plan(x, x, x, mask=mask).problem
+    assert is_cacheable(mask)
+    assert 10 * problem.most_flops < problem.flops_without_mask
+
+
 def test_a_relative_bias_by_rows_and_columns() -> None:
     (height, width), size, rng = (9, 11), 5, np.random.default_rng(0)
     mask, (y, x) = Neighborhood((height, width), size), np.divmod(np.arange(99), width)
@@ -206,6 +239,8 @@ def test_jax_traces_it() -> None:
     x, mask = np.random.default_rng(0).standard_normal((2, 32, 4), np.float32), Neighborhood((5, 6), 3, n_after=2)
     out = jax.jit(lambda x: cqs.jax.attention(x, x, x, mask=mask))(x)
     assert_exact(np.asarray(out), x, x, x, mask=written_out(mask))
+    with pytest.raises(cqs.CQSError, match="`n_after` must"):
+        jax.jit(lambda x, n: cqs.jax.attention(x, x, x, mask=Neighborhood((5, 6), 3, n_after=n)))(x, 2)
 
 
 @pytest.mark.parametrize(

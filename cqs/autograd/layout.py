@@ -8,9 +8,11 @@ from cqs.problem import AttentionProblem
 from cqs.schedule.lean import SMALL_BYTES
 from cqs.second_pass.budget import budget_beside
 from cqs.types import Array
+from cqs.units import parse_bytes
 
 __all__ = ["is_better_by_tokens", "write_by_tokens"]
 
+_OUTPUTS_HELD = 4  # at most, while the copy is made: both layouts, and the log-sum-exps with their rounding errors
 _KEYS_A_THREAD = 256  # from which a row takes much longer to compute on all threads than to copy on one
 
 
@@ -23,12 +25,12 @@ def is_better_by_tokens(q: Array, v: Array, memory: int | str | None) -> bool:
 
     if not q.ndim == v.ndim == 4 or not q.is_cpu:
         return False
-    if memory is not None:
+    n_bytes = max(q.itemsize, 4) * prod(q.shape[:-1]) * v.shape[-1]
+    if memory is not None and _OUTPUTS_HELD * n_bytes > parse_bytes("memory", memory):
         return bool(min(q.shape[1:3]) > 1)  # else both layouts are the same
-    if 4 * prod(q.shape[:-1]) * v.shape[-1] <= SMALL_BYTES:
+    if n_bytes <= SMALL_BYTES:
         return False
-    is_copied_anyway = q.dtype in (torch.float16, torch.bfloat16)
-    return bool(is_copied_anyway or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads())
+    return bool(q.dtype in (torch.float16, torch.bfloat16) or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads())
 
 
 def write_by_tokens(
@@ -41,7 +43,11 @@ def write_by_tokens(
     import torch
 
     B, H, T, E = AttentionProblem.of(q, k, v).out_shape  # checks them before anything is allocated
+    is_counted = memory is not None and dtype == q.dtype
+    if is_counted:
+        cqs.api.plan(q, k, v, memory=memory, **options)  # refuses a budget that is too small for any layout
     out = torch.empty_strided((B, H, T, E), (T * H * E, E, H * E, 1), dtype=dtype, device=q.device)
-    held = out.nbytes if dtype == q.dtype else 0
-    with budget_beside(memory, held, "for attention and its output") as left:
+    if not is_counted:
+        return cqs.api.attention(q, k, v, out=out, memory=memory, **options)
+    with budget_beside(memory, out.nbytes, "to write a transposed output") as left:
         return cqs.api.attention(q, k, v, out=out, memory=left, **options)

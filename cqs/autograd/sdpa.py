@@ -75,8 +75,8 @@ def scaled_dot_product_attention(
     keys and values with different numbers of heads. For the backward pass, each graph of `torch.compile` keeps a copy
     of a boolean mask.
 
-    If `query` is a transposed `(B, T, H, D)`, so is the output. That takes a copy of it, which `memory` does not count,
-    on a GPU and in a graph. Without `memory`, so it does on a CPU if that is faster, as with few keys.
+    If `query` is a transposed `(B, T, H, D)`, so is the output. It is copied for that if this is faster, as with few
+    keys, and `memory` has room. The copy is made beyond `memory` on a GPU, in a graph, under `vmap`, and with dropout.
 
     If `expand` has repeated one head of keys and values, all query heads read it together. That may change the last
     bits, and does not apply under `memory`, with gradients, or in a graph.

@@ -10,7 +10,7 @@ from cqs.backend.arrays import is_of_jax
 from cqs.broadcasting import broadcasts
 from cqs.checks import has_own_mask, refuse_ref, refuse_units
 from cqs.errors import OptionError, ShapeError
-from cqs.masks import Blocks, Dense, KeyLists, Mask, Ranges
+from cqs.masks import Blocks, Dense, KeyLists, Mask, Neighborhood, Ranges
 from cqs.masks.algebra import operands_of
 from cqs.masks.deferred import Deferred
 from cqs.masks.reading import is_traced, read_array
@@ -26,7 +26,7 @@ _AXES = {
     "stops": "(*B, H, T) = ",
     "layout": "(*B, H, blocks of queries, blocks of keys) = ",
 }
-_NEVER_TRACED = "is_causal", "is_complement", "probability", "size"
+_NEVER_TRACED = "is_complement", "probability", "size", *Neighborhood.__match_args__  # which have `is_causal`
 _OF_HEADS = Dense, Blocks, KeyLists, Ranges  # whose arrays have the axes `(*B, H)`, to which `jax.vmap` may add one
 
 

@@ -28,6 +28,11 @@ class Axis:
         """Whether the window of each position is the whole axis."""
         return self.size == self.length and (not self.is_causal or self.length == 1)
 
+    @property
+    def extent(self) -> int:
+        """Most tokens by which the first and the last position of a window are apart."""
+        return (self.size - 1) * self.dilation * self.step
+
     def positions(self, tokens: Integers) -> Integers:
         """Return where tokens of the grid are on this axis."""
         return tokens // self.step % self.length

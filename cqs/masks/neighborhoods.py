@@ -1,7 +1,7 @@
 """Windows in images and videos: neighborhood attention, whose tokens are the points of a grid."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import inf, prod
 from typing import Any
 
@@ -13,14 +13,14 @@ from cqs.errors import OptionError, ShapeError
 from cqs.masks.deferred import Deferrable
 from cqs.masks.grid_axes import Axis
 from cqs.masks.mask import MOST_SEGMENTS, Coverage, Mask
-from cqs.masks.runs import in_both, merged, union_of
+from cqs.masks.runs import MOST_GAP, in_both, merged, union_of
 from cqs.masks.spans import clipped
 from cqs.types import Booleans, Integers
 
 __all__ = ["Neighborhood"]
 
-_FEW_LINES, _FEW_LONG_LINES = 16, 64  # of a window, whose spans take less time than to evaluate the pairs in reach
-_LONG_LINE = 96  # tokens; a kernel computes the whole of a shorter one, so it is faster to join them
+_FEW_LINES = 16  # of a window, whose spans take less time than to evaluate the pairs in reach
+_MOST_SPANS = 512  # of a query, in less memory than any budget has
 _ROWS_AT_ONCE = 1024  # whose windows are looked at together, in less memory than any budget has
 
 
@@ -38,8 +38,9 @@ class Neighborhood(Deferrable):
     kernel_size : int or sequence of int
         Number of keys along an axis. If it is even, a query sees one more before it than after it.
     stride : int or sequence of int
-        Number of consecutive queries that share the window of the one in their middle; at most `kernel_size`. If both
-        are equal, the grid is cut into separate windows. If it divides `kernel_size`, that is sliding tile attention.
+        Number of consecutive queries that share the window of the one in their middle; at most `kernel_size`. If it
+        divides the length of an axis, it cuts that into tiles. A `kernel_size` of an odd number of tiles then gives
+        sliding tile attention, and that of a single tile separate windows.
     dilation : int or sequence of int
         Distance between the keys of a window. Tokens then see only tokens with the same position modulo this number.
     is_causal : bool or sequence of bool
@@ -58,7 +59,7 @@ class Neighborhood(Deferrable):
     Notes
     -----
     The mask holds no arrays. Classifying a rectangle takes O(rows), and attention takes a time that is linear in the
-    number of tokens. Along the last axis, kernels compute a few dozen keys more than a query sees.
+    number of tokens. Kernels compute a few dozen consecutive queries together, and all keys that any of them sees.
 
     References
     ----------
@@ -84,11 +85,12 @@ class Neighborhood(Deferrable):
     n_after: int = 0
 
     def __post_init__(self) -> None:
-        if not isinstance(self.shape, Sequence) or not self.shape or isinstance(self.shape, str):
+        shape = _listed(self.shape)
+        if not isinstance(shape, (tuple, list)) or not shape:
             remedy = "as in `(height, width)` or `(frames, height, width)`"
             raise OptionError.of("shape", "be the lengths of the axes of the grid", repr(self.shape), remedy)
         for name in ("shape", "kernel_size", "stride", "dilation", "is_causal"):
-            object.__setattr__(self, name, _of_each_axis(name, getattr(self, name), len(self.shape)))
+            object.__setattr__(self, name, _of_each_axis(name, _listed(getattr(self, name)), len(shape)))
         for name in ("n_before", "n_after"):
             object.__setattr__(self, name, whole_number(name, getattr(self, name), 0, "it counts global tokens"))
         for length, size, stride, dilation, _ in self._options:
@@ -107,8 +109,9 @@ class Neighborhood(Deferrable):
 
     @lazy_property
     def _axes(self) -> tuple[Axis, ...]:
-        """The axes, without the last ones if they hide nothing. A *line* runs along the last of the others."""
+        """The axes, without those of length 1, and the last if they hide nothing. A *line* runs along the last left."""
         axes = [Axis(n, prod(self.shape[a + 1 :]), *rest) for a, (n, *rest) in enumerate(self._options)]
+        axes = [axis for axis in axes if axis.length > 1] or axes
         while len(axes) > 1 and axes[-1].hides_nothing:
             axes.pop()
         return tuple(axes)
@@ -136,19 +139,35 @@ class Neighborhood(Deferrable):
         return prod(axis.size for axis in self._axes[:-1])
 
     @lazy_property
+    def _apart(self) -> tuple[Axis, ...]:
+        """The first axes, along which the parts of a window are far apart. Gaps along the others are not skipped."""
+        *outer, inner = self._axes
+        extent = inner.step + inner.extent  # tokens from the first key to the last, along the others
+        while outer:
+            axis, n_parts = outer[-1], prod(axis.size for axis in outer)
+            if axis.size > 1 and axis.step * axis.dilation - extent > MOST_GAP and n_parts <= _MOST_SPANS:
+                break
+            extent += outer.pop().extent
+        return tuple(outer)
+
+    @lazy_property
+    def _n_parts(self) -> int:
+        """Most parts of a window that are far apart."""
+        return prod(axis.size for axis in self._apart)
+
+    @lazy_property
     def has_edges(self) -> bool:
-        """Whether a query sees few spans of keys. If not, the pairs within `reach` are evaluated."""
-        most_lines = _FEW_LONG_LINES if self._line_tokens >= _LONG_LINE else _FEW_LINES
-        return self._axes[-1].dilation == 1 and self._n_lines <= most_lines
+        """Whether the lines of a window are few, or far apart. If not, the pairs within `reach` are evaluated."""
+        return self._axes[-1].dilation == 1 and self._n_lines <= max(_FEW_LINES, self._n_parts)
 
     @lazy_property
     def outline(self) -> "Neighborhood":
         """A mask with edges that shows all that this one shows: a window along the first axis alone."""
-        axis, rest = self._axes[0], self.shape[1:]
+        axis = self._axes[0]
         if axis.dilation > 1:
             axis = Axis(axis.length, axis.step, min(2 * (axis.size - 1) * axis.dilation + 1, axis.length))
-        stride, is_causal = (axis.stride, *[1] * len(rest)), (axis.is_causal, *[False] * len(rest))
-        return replace(self, kernel_size=(axis.size, *rest), stride=stride, dilation=1, is_causal=is_causal)
+        shape, sizes = (axis.length, axis.step), (axis.size, axis.step)
+        return Neighborhood(shape, sizes, (axis.stride, 1), 1, (axis.is_causal, False), self.n_before, self.n_after)
 
     @property
     def has_spans(self) -> bool:
@@ -223,22 +242,24 @@ class Neighborhood(Deferrable):
         spans = np.empty((2, self.most_spans, len(queries)), np.int64)
         spans[0, 0], spans[1, 0], spans[0, -1], spans[1, -1] = 0, self.n_before, self._grid.stop, self._n_tokens
         lines = slice(n_first, n_first + self._n_lines)
-        spans[0, lines], spans[1, lines] = self._lines([axis.windows(queries - self.n_before) for axis in self._axes])
+        windows = [axis.windows(queries - self.n_before) for axis in self._axes]
+        spans[0, lines], spans[1, lines] = self._parts(windows, self._axes[:-1])
         if (is_outside := self._is_outside(queries)).any():
             spans[:, :, is_outside] = self._n_tokens
             spans[0, 0, is_outside & (queries < self._n_tokens)] = 0
         return np.minimum(np.maximum(spans, cols.start, out=spans), cols.stop, out=spans)
 
-    def _lines(self, windows: Sequence[Integers]) -> tuple[Integers, Integers]:
-        """Return first key and stop in each line of windows `(2, n)` along all axes, `(lines, n)` each, in order."""
-        (*outer, inner), (first, last) = self._axes, windows[-1]
-        starts, is_seen = self.n_before + first[None] * inner.step, np.ones((1, len(first)), bool)
+    def _parts(self, windows: Sequence[Integers], outer: Sequence[Axis]) -> tuple[Integers, Integers]:
+        """Cut n windows along the first axes. Return first key and stop of each part, `(parts, n)` each, in order."""
+        inner = zip(self._axes[len(outer) :], windows[len(outer) :], strict=True)
+        first, last = np.add.reduce([window * axis.step for axis, window in inner])
+        starts, is_seen = self.n_before + first[None], np.ones((1, len(first)), bool)
         for axis, (lowest, highest) in zip(outer, windows, strict=False):
             positions = lowest + axis.dilation * np.arange(axis.size)[:, None]
             shape = len(starts) * axis.size, len(first)
             starts = (starts[:, None] + positions * axis.step).reshape(shape)
             is_seen = (is_seen[:, None] & (positions <= highest)).reshape(shape)
-        stops = starts + (last + 1 - first) * inner.step
+        stops = starts + (last - first + self._axes[-1].step)
         if not is_seen.all():  # causal windows are shorter at the start of an axis
             stops = np.maximum.accumulate(stops * is_seen)
             starts = np.where(is_seen, starts, stops)
@@ -274,11 +295,11 @@ class Neighborhood(Deferrable):
             return in_both([cols], [range(self._n_tokens)])
         of_rows, n_in_line = self._in_grid(rows), self._line_tokens
         runs = self._globals if of_rows else ()
-        step = min(max(MOST_SEGMENTS // (4 * self._n_lines), 1) * n_in_line, _ROWS_AT_ONCE)
+        step = min(max(MOST_SEGMENTS // (4 * self._n_parts), 1) * n_in_line, _ROWS_AT_ONCE)
         for queries, windows in self._windows(of_rows, step):
             places = np.maximum(np.arange(-(queries.start % n_in_line), len(queries), n_in_line), 0)
             hulls = [np.array([np.minimum.reduceat(x[0], places), np.maximum.reduceat(x[1], places)]) for x in windows]
-            starts, stops = clipped(*self._lines(hulls), cols)
+            starts, stops = clipped(*self._parts(hulls, self._apart), cols)
             runs = merged([*runs, *union_of(starts, stops)])
         return in_both([cols], runs)
 
@@ -298,6 +319,11 @@ class Neighborhood(Deferrable):
         for some in (queries[n : n + step] for n in range(0, len(queries), step)):
             tokens = np.arange(some.start, some.stop, dtype=np.int64)
             yield some, [axis.windows(tokens) for axis in self._axes]
+
+
+def _listed(value: Any) -> Any:
+    """Return an array or a tensor as numbers of Python, and anything else as it is."""
+    return value.tolist() if hasattr(value, "tolist") else value
 
 
 def _of_each_axis(name: str, value: Any, n_axes: int) -> tuple[int, ...]:

@@ -5,7 +5,8 @@ from functools import lru_cache
 from typing import TypeVar, cast
 
 from cqs.machine import available_cpus
-from cqs.masks import Mask
+from cqs.masks import Mask, Neighborhood
+from cqs.masks.algebra import operands_of
 from cqs.masks.samples import parts_of_caller
 from cqs.problem import AttentionProblem
 from cqs.schedule.plan import Plan
@@ -34,7 +35,12 @@ def is_cacheable(mask: Mask) -> bool:
     It must not be or contain an array or a function, which could keep a lot of memory alive, or a mask of another
     class, which could change.
     """
-    return not parts_of_caller(mask) and mask.has_edges and not mask.arrays
+    return not parts_of_caller(mask) and _is_rule(mask) and not mask.arrays
+
+
+def _is_rule(mask: Mask) -> bool:
+    parts = operands_of(mask)
+    return mask.has_edges or (all(map(_is_rule, parts)) if parts else type(mask) is Neighborhood)
 
 
 @lru_cache(maxsize=16)
