@@ -25,6 +25,7 @@ MASKS = {
     "image, 31 x 31": Neighborhood(IMAGE, 31),
     "video, 5 x 11 x 11": Neighborhood(VIDEO, (5, 11, 11)),
     "video, 9 x 15 x 15": Neighborhood(VIDEO, (9, 15, 15)),
+    "video, along time": Neighborhood(VIDEO, (16, 1, 1)),
     "video, 3 whole frames": Neighborhood(VIDEO, (3, 32, 32)),
 }
 
