@@ -123,6 +123,19 @@ def test_windows_begin_where_those_of_natten_do(options: dict[str, Any], starts:
     assert Neighborhood((8,), **options).block(range(8), range(8)).argmax(axis=1).tolist() == starts
 
 
+def test_causal_frames_sliding_tiles_and_separate_windows() -> None:
+    shape, tile, tokens = (8, 16, 20), (2, 4, 4), range(8 * 16 * 20)
+    places = np.indices(shape).reshape(3, -1, 1)
+    tiles = (places // np.reshape(tile, (3, 1, 1))).astype(np.int8)
+    middles = tiles.clip(1, tiles.max(axis=1, keepdims=True) - 1)
+    for mask, seen in (
+        (Neighborhood(shape, shape, is_causal=(True, False, False)), places[0] >= places[0].T),
+        (Neighborhood(shape, (6, 12, 12), tile), (abs(middles - tiles.mT) <= 1).all(axis=0)),
+        (Neighborhood(shape, tile, tile), (tiles == tiles.mT).all(axis=0)),
+    ):
+        assert np.array_equal(mask.block(tokens, tokens), seen)
+
+
 def assert_both_passes(mask: Any, seen: np.ndarray, kernel: str = "auto", **options: Any) -> None:
     rng = np.random.default_rng(0)
     dout, q, k, v = (rng.standard_normal((heads, len(seen), 8), np.float32) for heads in (2, 2, 1, 1))

@@ -26,7 +26,7 @@ _AXES = {
     "stops": "(*B, H, T) = ",
     "layout": "(*B, H, blocks of queries, blocks of keys) = ",
 }
-_NEVER_TRACED = "is_complement", "probability", "size", *Neighborhood.__match_args__  # which have `is_causal`
+_NEVER_TRACED = {"is_causal", "is_complement", "probability", "size", *Neighborhood.__match_args__}
 _OF_HEADS = Dense, Blocks, KeyLists, Ranges  # whose arrays have the axes `(*B, H)`, to which `jax.vmap` may add one
 
 

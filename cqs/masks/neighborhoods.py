@@ -109,7 +109,10 @@ class Neighborhood(Deferrable):
 
     @lazy_property
     def _axes(self) -> tuple[Axis, ...]:
-        """The axes, without those of length 1, and the last if they hide nothing. A *line* runs along the last left."""
+        """The axes that matter. Those of length 1 do not, nor do trailing ones that hide nothing.
+
+        A *line* is all tokens that have the same positions on all of these axes but the last.
+        """
         axes = [Axis(n, prod(self.shape[a + 1 :]), *rest) for a, (n, *rest) in enumerate(self._options)]
         axes = [axis for axis in axes if axis.length > 1] or axes
         while len(axes) > 1 and axes[-1].hides_nothing:

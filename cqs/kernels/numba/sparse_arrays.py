@@ -44,12 +44,8 @@ def are_rows_better_alone(region: Region, array: MaskArray, n_heads: int, n_join
     time, so it takes all samples. For a no, a small call takes few.
     """
     n_pairs = n_heads * region.n_rows * region.n_columns
-    if (
-        array.is_of_keys
-        or region.n_rows <= 1
-        or n_pairs < _FEW_PAIRS
-        or not pays_for_a_block(region.n_columns, n_joined)
-    ):
+    is_small = region.n_rows <= 1 or n_pairs < _FEW_PAIRS or not pays_for_a_block(region.n_columns, n_joined)
+    if array.is_of_keys or is_small:
         return False
     if array.storage is Storage.TRANSPOSED:  # a row would read a cache line for each key
         return False
