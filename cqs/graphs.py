@@ -84,7 +84,7 @@ def is_in_graph(x: object) -> bool:
 
 def is_symbolic(x: object) -> bool:
     """Whether this is a size that `torch.export` or `make_fx` leaves open. For `torch.compile`, that is an int."""
-    return isinstance(x, getattr(_torch, "SymInt", ()))
+    return isinstance(x, getattr(_loaded(), "SymInt", ()))
 
 
 def _is_faked(torch: Any) -> bool:

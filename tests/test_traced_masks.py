@@ -19,6 +19,7 @@ from cqs.masks import (
     Documents,
     KeyLengths,
     KeyLists,
+    Neighborhood,
     Not,
     PrefixLM,
     Random,
@@ -187,6 +188,18 @@ def test_an_exported_offset_follows_the_lengths(torch: Any) -> None:
     layer, x = layer_of(torch, lambda past: Causal(past.shape[0] - N)), torch.tensor(X)
     program = torch.export.export(layer, (x, torch.ones(9)), dynamic_shapes=(None, [torch.export.Dim("S")])).module()
     np.testing.assert_allclose(program(x, torch.ones(20)), expected(Causal(4))[0], atol=1e-6)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_exported_lists_follow_the_lengths(torch: Any, strict: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def made(grid: Any) -> Any:
+        n_rows, n_columns = grid.shape
+        return Neighborhood(grid.shape, 2) & Documents([n_columns, N - n_columns]) | Causal([-n_rows, 0, -N])
+
+    monkeypatch.setattr("cqs.graphs._torch", None)  # as in a new process
+    layer, x, sizes = layer_of(torch, made), torch.tensor(X), (None, [torch.export.Dim.DYNAMIC] * 2)
+    program = torch.export.export(layer, (x, torch.ones(8, 2)), dynamic_shapes=sizes, strict=strict).module()
+    np.testing.assert_allclose(program(x, torch.ones(4, 4)), expected(made(np.ones((4, 4))))[0], atol=1e-6)
 
 
 def test_a_model_whose_first_call_is_compiled_is_compiled_once(torch: Any, monkeypatch: pytest.MonkeyPatch) -> None:

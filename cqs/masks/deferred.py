@@ -18,6 +18,7 @@ from cqs.types import Booleans, Integers
 __all__ = ["Deferrable", "Deferred", "must_wait"]
 
 _KNOWN = int, tuple, list, float, np.ndarray, type(None)
+_MOST_SIZES = 64  # longer lists are not searched for symbols, since `torch.compile` would trace each step
 
 
 class Deferrable(Mask):
@@ -38,9 +39,14 @@ class Deferrable(Mask):
 def must_wait(kind: type[Deferrable], *arguments: Any) -> bool:
     """Whether a mask cannot be made yet. A caller's subclass always gets its arguments as they are."""
     for x in arguments:
-        if not isinstance(x, _KNOWN) and (is_in_graph(x) or is_traced(x)):
+        if _has_symbols(x) or (not isinstance(x, _KNOWN) and (is_in_graph(x) or is_traced(x))):
             return kind.__module__.startswith("cqs.")
     return False
+
+
+def _has_symbols(x: Any) -> bool:
+    """Whether this is a shape, or another few numbers, of which `torch.export` leaves some open."""
+    return isinstance(x, (tuple, list)) and len(x) <= _MOST_SIZES and any(map(is_symbolic, x))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -155,4 +161,6 @@ def _copy(x: Any) -> Any:
 
 def _numbers(x: Any) -> Any:
     """Return an argument as something that PyTorch does not trace."""
+    if _has_symbols(x):
+        return tuple(map(_numbers, x))
     return read_tensor(x) if is_torch_array(x) else int(x) if is_symbolic(x) else x
