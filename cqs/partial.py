@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from math import inf, prod
-from typing import Any, NamedTuple, Self, overload
+from typing import Any, NamedTuple, NoReturn, Self, overload
 
 import numpy as np
 
@@ -78,6 +78,9 @@ class Partial:
 
     def __reduce__(self) -> tuple[Any, ...]:  # by the constructor, since it may be the first one of a process
         return type(self), tuple(getattr(self, field.name) for field in fields(self))
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError("a `Partial` is not a tuple, since it also has the `rest` of its `lse`; read `.out` and `.lse`")
 
     @classmethod
     def empty(cls, xp: Namespace, out_shape: tuple[int, ...], dtype: DType, device: object = None) -> Self:

@@ -232,3 +232,9 @@ def test_a_result_without_its_log_sum_exp_is_refused_with_how_to_keep_it() -> No
     tiler.add(cqs.Worker.of(plan, cqs.ArraySource(x, x, x)).run(plan.task(0)))
     with pytest.raises(CQSError, match=r"`a.lse` must be an array, got None; .*`return_lse=True`"):
         merge(tiler.result(), tiler.result())
+
+
+def test_unpacking_a_result_says_what_to_read() -> None:
+    nothing = Partial.empty(np, (1, 2, 3), np.float32)
+    with pytest.raises(TypeError, match=r"read `.out` and `.lse`"):
+        _out, _lse = merge(nothing, nothing)
