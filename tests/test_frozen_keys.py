@@ -9,6 +9,7 @@ import array_api_strict
 import numpy as np
 import pytest
 from budgets import MIB, tracing
+from test_local_masks import plan_of
 from test_lse_rounding import KERNELS
 
 import cqs
@@ -78,6 +79,13 @@ def test_memory_does_not_grow_with_the_keys(how: dict[str, Any]) -> None:
     with tracing():
         backward(q, q, k, k, how=how | {"return_dkv": False})
         assert get_traced_memory()[1] <= 8 * MIB
+
+
+def test_heads_are_not_cut_to_save_sums_that_nobody_holds() -> None:
+    q, k = (np.broadcast_to(np.float16(1), (64, n, 64)) for n in (32, 2048))
+    call = partial(cqs.attention_backward, q, q, k, k, q, np.float32(q[..., 0]), check_weights=False)
+    assert plan_of(call).grain.kv_heads is not None
+    assert plan_of(partial(call, return_dkv=False)).grain.kv_heads is None
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
