@@ -33,9 +33,9 @@ from cqs.sources import ArrayInput, InputSource, Output, Target, like_of, open_i
 from cqs.sources.arrays import with_swept
 from cqs.sources.overlap import is_in, refuse_shared
 from cqs.types import Array
-from cqs.units import format_bytes, parse_bytes
+from cqs.units import format_bytes, format_bytes_up, parse_bytes
 
-__all__ = ["Call", "abandoned_on_error", "check_memory", "prepare_call"]
+__all__ = ["Call", "abandoned_on_error", "budget_beside", "check_memory", "prepare_call"]
 
 _LARGE = 1 << 30  # bytes of inputs and output; calls with less, and less than an eighth of the memory, are not checked
 
@@ -207,6 +207,20 @@ def check_memory(
     remedy = f"this machine or container has {format_bytes(total)}: write `memory='{format_bytes(total // 2)}'`, say"
     remedy += "; results that do not fit have to go to files" if out_bytes > total // 4 else ""
     raise BudgetError.of("memory", rule, "None" if budget is None else format_bytes(budget), remedy)
+
+
+@contextmanager
+def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator[int | None]:
+    """Yield what a budget leaves for a call of attention beside `held` bytes. Its error is about the whole budget."""
+    n_bytes = None if memory is None else parse_bytes("memory", memory)
+    try:
+        yield None if n_bytes is None else max(n_bytes - held, 0)
+    except BudgetError as error:
+        if n_bytes is None or error.least_bytes is None:
+            raise
+        least_bytes = error.least_bytes + held
+        rule = f"be at least {format_bytes_up(least_bytes)} {purpose}"
+        raise BudgetError.of("memory", rule, format_bytes(n_bytes), "raise it").needing(least_bytes) from None
 
 
 def _refuse_overlaps(

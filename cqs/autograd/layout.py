@@ -4,9 +4,9 @@ from math import prod
 from typing import Any
 
 import cqs.api
+from cqs.call import budget_beside
 from cqs.problem import AttentionProblem
 from cqs.schedule.lean import SMALL_BYTES
-from cqs.second_pass.budget import budget_beside
 from cqs.types import Array
 from cqs.units import parse_bytes
 

@@ -26,6 +26,7 @@ from cqs.backward.numba import differentiate_compiled
 from cqs.backward.source import GradientSource, check_dlse
 from cqs.backward.unfit_lse import warn_of_incomplete_lse, warn_of_unfit_lse
 from cqs.backward.worker import GradientWorker
+from cqs.call import budget_beside
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.errors import DTypeError, OptionError, ShapeError, refuse_unknown
@@ -39,7 +40,6 @@ from cqs.progress import Progress, Report, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, numbers_of, with_numbers
 from cqs.scores.score_mod_gradients import check_differentiable
-from cqs.second_pass.budget import budget_beside
 from cqs.second_pass.checks import check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import BYTES_PER_ROW, RowsOf, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, open_inputs, opened_input

@@ -15,6 +15,7 @@ from cqs.backend.arrays import is_tensor, namespace_of, without_gradients
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed
 from cqs.backend.interrupts import restoring_settings
+from cqs.call import budget_beside
 from cqs.caller_warnings import warn_caller
 from cqs.checks import check_inputs, check_names, check_places
 from cqs.engines import Engine, as_engine, concurrency
@@ -33,7 +34,7 @@ from cqs.problem import AttentionProblem
 from cqs.progress import Progress, Report, counting, reporting
 from cqs.schedule import Plan, Scheduler, Setting
 from cqs.scores import ALiBi, Relative, Scores, checked_sink_logits, numbers_of, with_numbers
-from cqs.second_pass.budget import budget_beside, fastest_within, plan_without_budget
+from cqs.second_pass.budget import fastest_within, plan_without_budget
 from cqs.second_pass.checks import MOST_SUM, check_lse, chosen_kernel
 from cqs.second_pass.lse_rounding import dummy_values, has_rows, is_coarse, rounding_errors
 from cqs.sources import ArrayInput, Input, like_of, opened_input

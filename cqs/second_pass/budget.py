@@ -1,7 +1,6 @@
 """How to cut a second pass over the weights, for gradients or a map, so that it fits a budget. No tasks are made."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from itertools import product, takewhile
@@ -28,7 +27,7 @@ from cqs.sources import Input, InputSource, cached_bytes, like_of
 from cqs.sources.source import chunk_of, planned_chunk
 from cqs.units import format_bytes, format_bytes_up, parse_bytes, plural
 
-__all__ = ["budget_beside", "fastest_within", "plan_without_budget"]
+__all__ = ["fastest_within", "plan_without_budget"]
 
 # Limits for groups of queries under a local mask, if there is no budget
 _LEAST_ROWS, _CALL_NUMBERS = 1 << 12, 1 << 19  # of a group; in the queries and outputs of its kernel calls
@@ -216,20 +215,6 @@ def _local_plan(
         return plan, local
     can_share = setting.call_parts >= setting.threads
     return (replace(plan, setting=replace(plan.setting, in_flight=1)), local) if can_share else None
-
-
-@contextmanager
-def budget_beside(memory: int | str | None, held: int, purpose: str) -> Iterator[int | None]:
-    """Yield what a budget leaves for a call of attention beside `held` bytes. Its error is about the whole budget."""
-    n_bytes = None if memory is None else parse_bytes("memory", memory)
-    try:
-        yield None if n_bytes is None else max(n_bytes - held, 0)
-    except BudgetError as error:
-        if n_bytes is None or error.least_bytes is None:
-            raise
-        least_bytes = error.least_bytes + held
-        rule = f"be at least {format_bytes_up(least_bytes)} {purpose}"
-        raise BudgetError.of("memory", rule, format_bytes(n_bytes), "raise it").needing(least_bytes) from None
 
 
 def _families(like: C, scheduler: Scheduler) -> Iterator[Iterator[C]]:
