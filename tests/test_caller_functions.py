@@ -364,4 +364,4 @@ def test_what_catches_any_error_near_such_functions_first_passes_on_quit(package
     for path in (Path(cqs.__file__).parent / package).rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ExceptHandler) and node.type and ast.unparse(node.type) == "Exception":
-                assert ast.unparse(node.body[0]) == f"pass_on_quit({node.name})", f"{path}:{node.lineno}"
+                assert ast.unparse(node.body[0]) == f"pass_on_interrupt({node.name})", f"{path}:{node.lineno}"

@@ -152,6 +152,16 @@ def test_an_interrupt_leaves_no_warnings_ignored() -> None:
     assert warnings.filters == before
 
 
+def test_warnings_of_other_threads_are_not_ignored() -> None:
+    with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as pool:
+        warnings.simplefilter("always")
+        with ignoring_warnings("of a trial"):
+            warnings.warn("of a trial", stacklevel=1)
+            warnings.warn("of another kind", stacklevel=1)
+            pool.submit(warnings.warn, "of a trial in another thread").result()
+    assert [str(x.message) for x in caught] == ["of another kind", "of a trial in another thread"]
+
+
 _IMPORTS = """
 import sys, threading
 import numpy as np

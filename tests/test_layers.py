@@ -29,6 +29,7 @@ LAYERS = (
         "tensor_copy",
         "storage",
         "locks",
+        "signals",
     ),
     ("functions",),
     ("quorum",),

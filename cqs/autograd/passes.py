@@ -14,7 +14,7 @@ from cqs.backend.dlpack import borrowed
 from cqs.backward import attention_backward
 from cqs.backward.sink_logits import counts_as_complete, sink_logits_backward
 from cqs.engines import as_engine
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import pass_on_interrupt
 from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask, Random, is_json
 from cqs.masks.samples import parts_of_caller, sample_of, some_pairs
@@ -221,7 +221,7 @@ def answers_of_some(mask: Any, score_mod: Any, q: Array, k: Array, v: Array) -> 
             try:  # large scores show the limit of a clamp; on a GPU, an index that is too large would be fatal
                 new = changes(*made_up(q, problem, queries, keys, n_decades=1 if q.is_cuda else 4))
             except Exception as error:  # of any type, from a function that is written for small scores
-                pass_on_quit(error)
+                pass_on_interrupt(error)
                 new = changes(*made_up(q, problem, queries, keys))
             hasher.update(new.double().cpu().numpy().tobytes())
     return answers | {"score_mod": hasher.hexdigest()}

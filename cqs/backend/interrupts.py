@@ -13,6 +13,7 @@ import numpy as np
 from cqs.backend import blas
 from cqs.backend.amx import MAY_USE_AMX
 from cqs.backend.modes import hooks_of_saved_tensors
+from cqs.signals import interrupt_behind
 
 __all__ = ["delayed_interrupts", "restoring_settings"]
 
@@ -24,22 +25,25 @@ _ACTION_BYTES = 512  # more than any system's `struct sigaction`, which is only 
 def restoring_settings(function: Function) -> Function:
     """Decorate a function, so that after an exception, the settings of NumPy, AMX, BLAS and autograd are as before.
 
-    `with` is not enough: an interrupt in `__enter__` or `__exit__` skips the rest of it.
+    `with` is not enough: an interrupt in `__enter__` or `__exit__` skips the rest of it. If an interrupt was taken for
+    the failure of a file or a function, it is raised in place of that error.
     """
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         errors, may_use_amx, is_nested = np.geterr(), MAY_USE_AMX.get(), blas.is_inside()
-        of_autograd = _of_autograd()
+        of_autograd, earlier = _of_autograd(), sys.exception()
         try:
             return function(*args, **kwargs)
-        except BaseException:  # the handler of a time limit may raise anything
+        except BaseException as error:  # the handler of a time limit may raise anything
             np.seterr(**errors)
             MAY_USE_AMX.set(may_use_amx)
             if not is_nested:
                 blas.leave_all()
             if of_autograd is not None:
                 _restore_autograd(*of_autograd)
+            if isinstance(error, Exception) and interrupt_behind(error, earlier) is not None:
+                raise cast(BaseException, interrupt_behind(error, earlier)) from None  # a variable would make a cycle
             raise
 
     return cast(Function, call)

@@ -6,7 +6,6 @@ Functions are pickled by name. A worker calls them with its own globals: those f
 import dis
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import getattr_static
 from math import prod
@@ -16,6 +15,8 @@ from zlib import crc32
 
 import numpy as np
 from array_api_compat import is_torch_array
+
+from cqs.functions.trials import ignoring_errors
 
 __all__ = ["Samples", "difference_in_globals", "globals_of", "samples_of"]
 
@@ -137,7 +138,7 @@ def _names(code: CodeType, operation: str) -> tuple[str, ...]:
 
 def _sample_of(x: Any) -> _Sample | None:
     """Return the sample of a plain value, of an array of real numbers, or of a function's bound values; else None."""
-    with suppress(Exception):  # of any type, from sparse, quantised or complex tensors, or an endless integer
+    with ignoring_errors():  # of any type, from sparse, quantised or complex tensors, or an endless integer
         if _is_plain(x):
             return _Sample(repr(x))
         if bound := [value for value in _bound_values(x) if _is_plain(value)]:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import pass_on_interrupt
 
 __all__ = ["inverts_truths"]
 
@@ -17,7 +17,7 @@ def inverts_truths(function: Callable[..., object], *numbers: int) -> bool:
     try:
         function(*map(_Number, numbers))
     except Exception as error:
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         return isinstance(error, _InvertedError)
     return False
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from array_api_compat import is_torch_array
 
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import pass_on_interrupt
 
 __all__ = ["loses_comparison", "mixes_libraries"]
 
@@ -30,7 +30,7 @@ def _raises(kind: type["_Watched"], function: Callable[..., Any], arguments: Ite
     try:
         function(*(kind.of(x.copy()) if isinstance(x, np.ndarray) else x for x in arguments))
     except Exception as error:
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         return isinstance(error, _MixedError)
     return False
 

@@ -17,7 +17,7 @@ from cqs.errors import OptionError
 from cqs.functions.calling import Calling
 from cqs.functions.inverted_truths import inverts_truths
 from cqs.functions.mixed_libraries import loses_comparison, mixes_libraries
-from cqs.functions.trials import ignoring_errors, ignoring_warnings, pass_on_quit
+from cqs.functions.trials import ignoring_errors, ignoring_warnings, pass_on_interrupt
 from cqs.functions.used_values import identity_of, uses_compiled
 from cqs.types import Booleans, Integers
 
@@ -61,7 +61,7 @@ def needed_calling(
                 of_mixed = [answer] if is_mixing else [calling.answer(function, x) for x in spoilt]
                 is_found = is_right(answer) and all(map(is_torch_array, of_mixed))
             except Exception as error:
-                pass_on_quit(error)
+                pass_on_interrupt(error)
                 if _MAPPED in str(error):
                     _refuse_mapped(name)
                 if "unhashable" in str(error):  # by `x in {1, 2}`, which is False for any tensor
@@ -183,7 +183,7 @@ def checked_calling(
     try:
         check(calling, has_vmap and (calling.gives_tensors or returns_tensors))
     except Exception as error:
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         if not has_vmap or "unhashable" in str(error) or _UNMIXED in str(error):  # single pairs would hide these
             raise
         for other in (other for other in calling.by_pair.and_later() if other is not calling):
@@ -241,7 +241,7 @@ def _check(
         try:
             pair = _dependent_pair(answers, calling, last, queries, keys, has_vmap)
         except Exception as error:  # ignored if there is no other way: a short text may have no answers for padding
-            pass_on_quit(error)
+            pass_on_interrupt(error)
             ask = partial(answers, Calling.PAIRS_OF_ONLY_TENSORS, *last, queries[:, None], keys)
             if "torch" in sys.modules and _has_answers(ask):
                 raise

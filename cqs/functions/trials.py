@@ -1,41 +1,53 @@
-"""Ignoring the errors or some warnings of a caller's function while it is only tried, but not the end of a debugger."""
+"""Ignoring the errors or some warnings of a caller's function while it is only tried, but not what interrupts it."""
 
-import re
 import sys
+import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-__all__ = ["INVERTED_BOOL", "ignoring_errors", "ignoring_warnings", "pass_on_quit"]
+from cqs.signals import is_interrupt
+
+__all__ = ["INVERTED_BOOL", "ignoring_errors", "ignoring_warnings", "pass_on_interrupt"]
 
 INVERTED_BOOL = "Bitwise inversion"  # Python's warning about `~(h == 0)`; such a function is not used with a whole `h`
 
 
-def pass_on_quit(error: Exception) -> None:
-    """Raise an error again if it stands for `quit` in pdb. Else the next trial would stop at the same breakpoint."""
-    if isinstance(error, getattr(sys.modules.get("bdb"), "BdbQuit", ())):
+def pass_on_interrupt(error: Exception) -> None:
+    """Raise an error again if it is not that of the function: a time limit, for example, or `quit` in pdb."""
+    if isinstance(error, getattr(sys.modules.get("bdb"), "BdbQuit", ())) or is_interrupt(error):
         raise error
 
 
 @contextmanager
 def ignoring_errors() -> Iterator[None]:
-    """Suppress errors of any type, except those of `pass_on_quit`."""
+    """Suppress errors of any type, except those of `pass_on_interrupt`."""
     try:
         yield
     except Exception as error:
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         error.__traceback__ = None  # in Python 3.12, it is in a cycle that keeps the arrays of all callers
+
+
+class _InThisThread:
+    """Stands in for the regular expression of a filter of warnings. Filters are shared by all threads."""
+
+    def __init__(self, pattern: str) -> None:
+        self.pattern, self._thread = pattern, threading.get_ident()
+
+    def match(self, message: str) -> bool:
+        return threading.get_ident() == self._thread and message.startswith(self.pattern)
 
 
 @contextmanager
 def ignoring_warnings(beginning: str = "") -> Iterator[None]:
-    """Ignore the warnings of all threads whose messages have this beginning.
+    """Ignore the warnings of this thread whose messages have this beginning.
 
     With `warnings.catch_warnings`, two threads could leave them ignored for ever.
     """
     filters: Any = warnings.filters
-    ignoring = "ignore", re.compile(beginning), Warning, None, 0
+    ignoring = "ignore", _InThisThread(beginning), Warning, None, 0
     try:
         filters.insert(0, ignoring)
         yield

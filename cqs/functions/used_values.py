@@ -3,7 +3,6 @@
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -12,7 +11,7 @@ from typing import Any
 import numpy as np
 from array_api_compat import is_torch_array
 
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import ignoring_errors, pass_on_interrupt
 
 __all__ = ["held_by", "identity_of", "reached_from", "uses_compiled"]
 
@@ -59,7 +58,7 @@ def _attributes(x: object) -> dict[str, object]:
             value = object.__getattribute__(x, name)
             found |= value if name == "__dict__" else {name: value}
         except Exception as error:  # of an empty slot, or of a proxy whose `__dict__` is a property
-            pass_on_quit(error)
+            pass_on_interrupt(error)
     return found
 
 
@@ -117,7 +116,7 @@ def _part_of_identity(x: Any, depth: int) -> tuple[Hashable, ...]:
 
 def _flatness(x: Any) -> str:
     """Return whether a few numbers from all over an array in main memory are zeros, otherwise equal, or different."""
-    with suppress(Exception):  # of arrays without numbers
+    with ignoring_errors():  # of arrays without numbers
         if isinstance(x, np.ndarray) or (is_torch_array(x) and x.is_cpu):
             index: Any = (*(slice(None, None, n // 3 + 1) for n in x.shape), ...)
             some = x[index].reshape(-1).tolist()

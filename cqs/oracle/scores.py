@@ -6,7 +6,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from cqs.functions.trials import pass_on_quit
+from cqs.functions.trials import pass_on_interrupt
 from cqs.oracle.arithmetic import cast_like, n_bytes_each
 from cqs.oracle.extended import Extended
 from cqs.oracle.forward import as_numpy
@@ -88,7 +88,7 @@ def _beyond_float64(function: Callable[[Floats], Floats], scores: Floats) -> Flo
     try:
         wide = function(scores)
     except Exception as error:  # as from PyTorch and JAX; an error that has another cause is raised again
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         return function(scores.astype(np.float64))
     if not isinstance(scores, Extended):
         return wide

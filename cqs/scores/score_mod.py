@@ -18,7 +18,7 @@ from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.storing import Guard, guard_for
-from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_quit
+from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_interrupt
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -105,7 +105,7 @@ def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProble
     except BackendError:
         raise
     except Exception as error:  # raised again when it is used, unless it is written for another device
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         return called(calling)
     _check_answer(score_mod, new if hasattr(new, "dtype") else converted)
     returns_tensors = is_tensor(like if calling.gives_tensors else new)

@@ -11,7 +11,7 @@ import numpy as np
 from cqs.backend.arrays import is_tensor
 from cqs.errors import CQSError, OptionError
 from cqs.functions.calling import as_tensor
-from cqs.functions.trials import ignoring_errors, pass_on_quit
+from cqs.functions.trials import ignoring_errors, pass_on_interrupt
 from cqs.problem import AttentionProblem
 from cqs.scores.score_mod import LOST, ScoreMod, is_empty, leaves_of, like_scores, made_up, of_head
 from cqs.scores.table_parts import Origin, TableSum, origin_of
@@ -42,7 +42,7 @@ def check_differentiable(score_mod: ScoreMod, like: Array, problem: AttentionPro
     except CQSError:
         raise
     except Exception as error:
-        pass_on_quit(error)
+        pass_on_interrupt(error)
         rule, got = "be a function that PyTorch can differentiate", f"{type(error).__name__}: {error}"
         remedy = "write it for tensors, as in `torch.tanh(score)`, and make its tables tensors too"
         if "in-place" in got or "inplace" in got:

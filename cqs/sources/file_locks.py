@@ -32,13 +32,16 @@ def try_lock(path: Path, is_directory: bool = False, mode: int = 0o666) -> int |
         descriptor, is_ours = opened
         try:
             _lock(descriptor)
+            is_here = is_at(path, descriptor)
+            if is_here and is_ours:
+                _HELD[descriptor] = os.fstat(descriptor)
+                return descriptor
         except BlockingIOError:
             os.close(descriptor)
             return None
-        is_here = is_at(path, descriptor)
-        if is_here and is_ours:
-            _HELD[descriptor] = os.fstat(descriptor)
-            return descriptor
+        except BaseException:  # such as Ctrl-C, after which this process could never write the output again
+            os.close(descriptor)
+            raise
         try:
             if is_here:  # left by a killed run; or by a backup, as a hard link; or in use, where there are no locks
                 with _naming_owner(path), suppress(FileNotFoundError):

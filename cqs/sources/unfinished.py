@@ -127,9 +127,13 @@ def hold(target: Path, is_directory: bool = False) -> Hold:
         locked = _lock_file_of(target) if is_directory or _IS_WINDOWS else unfinished_of(target)
         remedy = f"wait for it, or choose another path. If its machine is down, remove {locked.name}"  # as on NFS 3
         raise OutputError(f"{target} cannot be written: another run is writing it; {remedy}")
-    copy_permissions(target, held.descriptor)
-    if held.lock is not None:  # whoever may write to the directory must be able to see that it is locked
-        copy_permissions(held.descriptor, held.lock)
+    try:
+        copy_permissions(target, held.descriptor)
+        if held.lock is not None:  # whoever may write to the directory must be able to see that it is locked
+            copy_permissions(held.descriptor, held.lock)
+    except BaseException:  # such as Ctrl-C
+        held.release()
+        raise
     return held
 
 
