@@ -73,6 +73,7 @@ nav:
       - Several machines: how-to/several-machines.md
       - Ring attention: how-to/ring-attention.md
       - Resume a run, and share it: how-to/jobs.md
+      - Containers and services: how-to/services.md
       - Gradients: how-to/gradients.md
       - Check a result: how-to/check-a-result.md
       - Experiments of your own: how-to/experiments.md

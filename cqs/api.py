@@ -181,6 +181,7 @@ def attention(
         (tasks done, total tasks). Other output is not redirected, so it may share a line with the bar.
     on_event : callable, optional
         Function that is called with every `cqs.events.Event`, from any thread: reads, kernel calls, merges, retries.
+        An exception that it raises cancels the call.
 
     Returns
     -------

@@ -5,19 +5,41 @@ raises, the lock is never released. That does not happen after a function that i
 """
 
 import _thread
+import os
 import threading
 from contextlib import suppress
 from typing import cast
 
 from cqs.machine import WAIT
 
-__all__ = ["new_lock"]
+__all__ = ["awaited_by_forks", "new_lock"]
 
 
 def new_lock() -> threading.RLock:
     """Return a reentrant lock. If gevent or eventlet have replaced Python's, it is one of theirs."""
     lock = threading.RLock()
     return cast(threading.RLock, _Lock()) if isinstance(lock, _thread.RLock) else lock
+
+
+def awaited_by_forks() -> threading.RLock:
+    """Return a reentrant lock for imports. `os.fork` waits while another thread holds it.
+
+    In the child, a module that this thread was importing would stay incomplete and locked for ever.
+    """
+    lock, forking = _Lock(), []
+
+    def wait() -> None:
+        lock.__enter__()
+        forking.append(_thread.get_ident())
+
+    def go_on() -> None:
+        if _thread.get_ident() in forking:  # else Ctrl-C ended the wait, or the lock is younger than the fork
+            forking.pop()
+            lock.release()
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=wait, after_in_parent=go_on, after_in_child=go_on)
+    return cast(threading.RLock, lock)
 
 
 class _Lock(_thread.RLock):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""The command line: `cqs demo`, `run`, `job`, `plan`, `verify`, `quorum` and `doctor`."""
+"""The command line: `cqs demo`, `run`, `job`, `plan`, `verify`, `quorum`, `doctor` and `compile`."""
 
 from cqs.cli.app import main
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Never
 
 import cqs
-from cqs.cli import demo, doctor, job, plan, quorum, run, verify
+from cqs.cli import compile, demo, doctor, job, plan, quorum, run, verify
 from cqs.cli.options import Arguments
 from cqs.cli.streams import discard, print_remark, write_or_discard
 from cqs.cli.wording import in_options, near
@@ -29,7 +29,7 @@ examples:
 `cqs COMMAND --help` says more.
 Exit codes: 0 done, 1 a check failed, 2 wrong input, 130 interrupted.
 """
-_COMMANDS = (demo, run, job, plan, verify, quorum, doctor)
+_COMMANDS = (demo, run, job, plan, verify, quorum, doctor, compile)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -1,5 +1,6 @@
 """Lazy loading of the code that Numba compiles, which also works where Numba is missing or broken."""
 
+import errno
 import logging
 import os
 import threading
@@ -12,7 +13,9 @@ from importlib.util import find_spec
 from types import FunctionType, ModuleType
 from typing import TypeVar
 
-__all__ = ["compiled", "missing", "numba_remedy", "unusable"]
+from cqs.locks import awaited_by_forks
+
+__all__ = ["MODULES", "compile_all", "compiled", "missing", "numba_remedy", "unusable"]
 
 _INSTALL = 'pip install "cqs-attention[numba]"'
 _WRITABLE = "set NUMBA_CACHE_DIR to a folder that may be written to, like all folders in it"
@@ -20,6 +23,9 @@ _log = logging.getLogger("cqs")
 
 _PACKAGES = {"float32": "cqs.kernels.compiled", "float64": "cqs.kernels.compiled_float64"}  # by the type of all sums
 _PURPOSES = {"backward": "gradients in ", "maps": "attention maps in "}  # by module
+_OF_ANY_DTYPE = "loops", "merging", "reading", "backward", "maps"
+MODULES = {"float32": (*_OF_ANY_DTYPE, "narrowing"), "float64": _OF_ANY_DTYPE}  # all that `compiled` is asked for
+_loading = awaited_by_forks()
 
 Loaded = TypeVar("Loaded")
 
@@ -73,6 +79,16 @@ def unusable() -> str | None:
     return "a Numba that does not work here" if is_broken else lacking
 
 
+def compile_all(dtype: str) -> str | None:
+    """Load all modules for sums of this dtype. Return why that is not possible, with a remedy; None if it is."""
+    if (lacking := missing()) is not None:
+        return lacking
+    for name in MODULES[dtype]:
+        if isinstance(error := _uninterrupted(partial(_tried, f"{_PACKAGES[dtype]}.{name}")), Exception):
+            return f"Numba cannot be used ({error}): {_remedy(str(error))}"
+    return None
+
+
 @cache
 def compiled(name: str, dtype: str) -> ModuleType | None:
     """Return a module of `cqs.kernels.compiled` for sums of this dtype, or None with a warning if Numba is broken.
@@ -89,8 +105,11 @@ def compiled(name: str, dtype: str) -> ModuleType | None:
 def _tried(name: str) -> ModuleType | Exception:
     """Return a module, or why it cannot be loaded: Numba may not support this NumPy version, for example."""
     try:
-        return _loaded(name)
+        with _loading:
+            return _loaded(name)
     except Exception as error:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+            raise  # too many files are open now, which is no reason to do without Numba for good
         return error
 
 
