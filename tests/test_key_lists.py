@@ -55,6 +55,13 @@ def test_all_answers_are_those_of_the_array(length: int, rows: range, cols: rang
     assert set(keys[seen.any(axis=0)]) <= {key for run in mask.reach(rows, cols) for key in run} <= set(cols)
 
 
+def test_the_complement_is_evaluated_in_blocks_and_counted_by_its_lists(monkeypatch: pytest.MonkeyPatch) -> None:
+    mask, rows, cols = ~KeyLists([[3, 10**8], [5, 5]]), range(2), range(10**9)
+    assert (mask.has_edges, mask.most_spans) == (False, 0)  # a kernel would compute a key once for each span
+    monkeypatch.setattr(KeyLists, "block", None)
+    assert (mask.count(rows, cols), mask.reach(rows, cols)) == (2 * 10**9 - 3, (cols,))
+
+
 def test_many_lists_reach_little_beside_their_keys() -> None:
     lists = drawn(3, 1000, 8, n_keys=500) + np.array([0, 333_333, 999_800])[:, None, None]
     cols = range(7, 10**6)

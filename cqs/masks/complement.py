@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from cqs.masks.bands import Causal, PrefixLM, Sinks
 from cqs.masks.conversion import as_mask
+from cqs.masks.key_lists import KeyLists
 from cqs.masks.mask import Coverage, Mask
 from cqs.masks.padding import Corner, KeyLengths
 from cqs.masks.spans import gaps_of
@@ -47,8 +48,11 @@ class Not(Mask):
 
     @property
     def has_edges(self) -> bool:
-        """Whether the mask has edges."""
-        return self.mask.has_edges
+        """Whether the mask has edges, unless it is `KeyLists`.
+
+        The long gaps between listed keys differ from query to query, so kernels would compute a key once for each.
+        """
+        return self.mask.has_edges and not isinstance(self.mask, KeyLists)
 
     @property
     def is_aligned(self) -> bool:
@@ -73,7 +77,7 @@ class Not(Mask):
     @property
     def most_spans(self) -> int:
         """One more than the mask has, unless that begins with the first key."""
-        n = self.mask.most_spans
+        n = self.mask.most_spans * self.has_edges
         return n if self.has_spans or not n else n + 1
 
     def all_spans(self, queries: Integers, cols: range) -> Integers:
@@ -117,6 +121,8 @@ class Not(Mask):
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the keys that may be seen; for padding on the left, of all batch entries at once."""
+        if isinstance(self.mask, KeyLists):
+            return (cols,) if rows and cols else ()
         if not isinstance(self.mask, KeyLengths):
             return Mask.reach(self, rows, cols)
         part = cols[max(self.mask.seen_by_all(rows) - cols.start, 0) :]
