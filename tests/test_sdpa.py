@@ -58,6 +58,19 @@ def test_keys_of_all_heads_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> 
     assert ours(numbers(2, 6, 5, 4), numbers(7, 4), numbers(7, 4)).shape == (2, 1, 7, 4)
 
 
+@pytest.mark.parametrize("is_transposed", [False, True])
+@pytest.mark.parametrize("lead", [(), (1, 1), (2,)])
+def test_a_batch_that_shares_keys_shares_their_gradients(lead: tuple[int, ...], is_transposed: bool) -> None:
+    q, k = numbers(64, 3, 2, 16).transpose(1, 2) if is_transposed else numbers(64, 2, 3, 16), numbers(*lead, 2000, 16)
+    bias = numbers(64, 1, 1, 2000).detach()
+    got, due = (
+        ours(q, k, k, bias, memory="16 MiB"),
+        theirs(q, k, k, bias),
+    )  # dk and dv of each entry take 31 MiB or more
+    torch.testing.assert_close(with_gradients(got, [q, k]), with_gradients(due, [q, k]))
+    assert got.stride() == q.stride()
+
+
 def test_causal_masks_of_pytorch_are_taken() -> None:
     from torch.nn.attention.bias import causal_lower_right
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import Executor
+from functools import partial
 from math import lcm
 from typing import Any, Literal, Never, cast
 
@@ -75,6 +76,9 @@ def scaled_dot_product_attention(
     keys and values with different numbers of heads. For the backward pass, each graph of `torch.compile` keeps a copy
     of a boolean mask.
 
+    If keys and values have length 1 along a batch axis, and outnumber the queries of an entry, all entries share their
+    gradients. The output is then copied, beyond `memory`. Not so with dropout or grouped heads, nor in a graph.
+
     If `query` is a transposed `(B, T, H, D)`, so is the output. It is copied for that if this is faster, as with few
     keys, and `memory` has room. The copy is made beyond `memory` on a GPU, in a graph, under `vmap`, and with dropout.
 
@@ -96,7 +100,14 @@ def scaled_dot_product_attention(
     hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]))
     if q.requires_grad or k.requires_grad or v.requires_grad:
         hiding["mask"] = _kept(hiding["mask"])
-    out = (attention_by_tokens if by_tokens else attention)(
+    # dropout must not depend on `memory`, and under a budget only gradients are worth a copy of the output
+    may_swap = (
+        isinstance(dropout_p, (int, float)) and not dropout_p and (memory is None or is_differentiated(key, value))
+    )
+    attend = attention_by_tokens if by_tokens else attention
+    if may_swap and (axis := _sharing_axis(q, k, key, value)) is not None:
+        attend, k, v = partial(_with_axis_as_heads, axis, by_tokens), key, value
+    out = attend(
         q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
         strategy=strategy, backend=backend,
     )  # fmt: skip
@@ -143,6 +154,33 @@ def _repeats_one_head(q: Array, k: Array, v: Array) -> bool:
     if is_in_graph(k) or k.shape[-3] <= 1 or q.shape[-3] % k.shape[-3] != 0:  # `attention` refuses the last
         return False
     return bool(k.stride(-3) == v.stride(-3) == 0)
+
+
+def _sharing_axis(q: Array, k: Array, key: Array, value: Array) -> int | None:
+    """Return a batch axis along which more queries share many keys than along the heads, or None; also in a graph.
+
+    `q` and `k` are broadcast, and `key` and `value` are not.
+    """
+    if q.ndim < 4 or is_in_graph(q) or k.shape[-2] <= q.shape[-2]:
+        return None
+    H, G = q.shape[-3], k.shape[-3]
+    if any(x.ndim > 2 and x.shape[-3] not in (1, H) for x in (key, value)) or 0 in q.shape:
+        return None
+    shared = [axis for axis in range(-q.ndim, -3) if all(x.ndim < -axis or x.shape[axis] == 1 for x in (key, value))]
+    return max((axis for axis in shared if q.shape[axis] > H // G), key=q.size, default=None)
+
+
+def _with_axis_as_heads(
+    axis: int, by_tokens: bool, q: Array, key: Array, value: Array, *, mask: Any, bias: Any = None, **options: Any
+) -> Array:
+    """Compute with a batch axis in place of the heads, so that its entries share keys, and the gradients of those."""
+
+    def swapped(x: Any) -> Any:
+        return x if x is None or is_causal_bias(x) else x[(None,) * (q.ndim - x.ndim)].transpose(axis, -3)
+
+    qkv = _broadcast(swapped(q), swapped(key), swapped(value), enable_gqa=False)
+    out = swapped(attention(*qkv, mask=swapped(mask), bias=swapped(bias), **options))
+    return out if by_tokens else out.contiguous()  # which the caller makes of the first
 
 
 def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) -> dict[str, Any]:
