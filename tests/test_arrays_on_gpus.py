@@ -41,7 +41,7 @@ def test_the_gradient_of_queries_alone(machine: Machine, how: dict[str, Any]) ->
 
     x = cupy.asarray(X[:, :50])
     results = cqs.attention(x, x, x, is_causal=True, return_lse=True)
-    dq, *others = cqs.attention_backward(x, x, x, x, *results, is_causal=True, return_dkv=False, **how)
+    dq, *others = cqs.attention_backward(x, x, x, x, *results, is_causal=True, return_dk=False, return_dv=False, **how)
     assert others == [None, None]
     _, dk, dv = cqs.attention_backward(x, x, x, x, *results, is_causal=True)
     assert_exact_gradients([gradient.get() for gradient in (dq, dk, dv)], *[X[:, :50]] * 4, is_causal=True)

@@ -62,7 +62,8 @@ def calls(draw: st.DrawFn) -> tuple[Arrays, dict[str, Any], bool]:
         "workers": draw(st.sampled_from([None, None, 7, 12])),
         "kernel": draw(st.sampled_from(["auto", "blockwise"])),
         "engine": LocalEngine(draw(st.integers(1, 3))),
-        "return_dkv": draw(st.sampled_from([True, True, False])),
+        "return_dk": draw(st.sampled_from([True, True, False])),
+        "return_dv": draw(st.sampled_from([True, True, False])),
         **scores,
     }
     shapes = ((*batch, h, t, w) for h, t, w in ((H, T, E), (H, T, D), (G, S, D), (G, S, E)))

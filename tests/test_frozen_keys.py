@@ -1,4 +1,4 @@
-"""The gradient of the queries alone: that of a whole backward pass, without the memory of dk and dv."""
+"""Gradients without dk, dv or both: those of a whole backward pass, without the memory of what is left out."""
 
 from concurrent.futures import Executor
 from functools import partial
@@ -20,6 +20,7 @@ from cqs.testing import assert_exact_gradients
 
 RNG, N = np.random.default_rng(0), 150
 DOUT, Q, K, V = (RNG.standard_normal((2, heads, N, width)) for heads, width in ((4, 5), (4, 24), (2, 24), (2, 5)))
+NEITHER = {"return_dk": False, "return_dv": False}
 OPTIONS: dict[str, dict[str, Any]] = {
     "plain": {},
     "padding": {"mask": KeyLengths([N, 70]) & Causal(), "softcap": 2.0},
@@ -40,31 +41,33 @@ def backward(dout: Any, *qkv: Any, how: dict[str, Any], **options: Any) -> Any:
 def test_the_other_gradients_have_the_same_bits(kernel: str, dtype: str, workers: int, name: str) -> None:
     arrays, options = [x.astype(dtype) for x in (DOUT, Q, K, V)], OPTIONS[name]
     how = {"kernel": kernel, "workers": workers, "return_dbias": "bias" in options}
-    due, got = (backward(*arrays, how=how | {"return_dkv": x}, **options) for x in (True, False))
-    assert (got.dk, got.dv) == (None, None)
-    assert [x.tobytes() for x in got[::3]] == [x.tobytes() for x in due[::3]]
+    due = {name: x.tobytes() for name, x in backward(*arrays, how=how, **options)._asdict().items()}
+    for left_out in ["dk"], ["dv"], ["dk", "dv"]:
+        got = backward(*arrays, how=how | {f"return_{name}": False for name in left_out}, **options)._asdict()
+        assert [got.pop(name) for name in left_out] == [None] * len(left_out)
+        assert {name: x.tobytes() for name, x in got.items()} == {name: due[name] for name in got}
 
 
 @pytest.mark.parametrize("n_queries", [1, N])
 def test_hidden_nan_has_no_effect(n_queries: int) -> None:
     dout, q, is_late = DOUT[..., :n_queries, :], Q[..., :n_queries, :], np.arange(N)[:, None] >= 100
     mask = KeyLengths(100) & Random(0.9)
-    got = backward(dout, q, *(np.where(is_late, np.nan, x) for x in (K, V)), how={"return_dkv": False}, mask=mask)
+    got = backward(dout, q, *(np.where(is_late, np.nan, x) for x in (K, V)), how=NEITHER, mask=mask)
     assert_exact_gradients((got.dq, *backward(dout, q, K, V, how={}, mask=mask)[1:]), dout, q, K, V, mask=mask)
 
 
 def test_in_other_processes_and_libraries(processes: Executor) -> None:
-    due, how = backward(DOUT, Q, K, V, how={}).dq, {"return_dkv": False, "workers": 3}
+    due, how = backward(DOUT, Q, K, V, how={}).dq, NEITHER | {"workers": 3}
     np.testing.assert_allclose(backward(DOUT, Q, K, V, how=how | {"engine": processes}).dq, due, atol=1e-12)
     got = backward(*map(array_api_strict.asarray, (DOUT, Q, K, V)), how=how)
     np.testing.assert_allclose(np.from_dlpack(got.dq), due, atol=1e-12)
 
 
 def test_bad_options_are_refused() -> None:
-    with pytest.raises(OptionError, match="`return_dkv` must be True or False"):
-        backward(DOUT, Q, K, V, how={"return_dkv": "no"})
-    with pytest.raises(OptionError, match="`into` must be left out with `return_dkv=False`"):
-        backward(DOUT, Q, K, V, how={"return_dkv": False, "into": [np.empty_like(x) for x in (Q, K, V)]})
+    with pytest.raises(OptionError, match="`return_dk` must be True or False"):
+        backward(DOUT, Q, K, V, how={"return_dk": "no"})
+    with pytest.raises(OptionError, match="`into` must be left out with `return_dv=False`"):
+        backward(DOUT, Q, K, V, how={"return_dv": False, "into": [np.empty_like(x) for x in (Q, K, V)]})
 
 
 def store() -> tuple[np.ndarray, np.ndarray]:
@@ -77,7 +80,7 @@ def test_memory_does_not_grow_with_the_keys(how: dict[str, Any]) -> None:
     q, k = store()
     backward(q, q, q, q, how={})  # loads the kernel
     with tracing():
-        backward(q, q, k, k, how=how | {"return_dkv": False})
+        backward(q, q, k, k, how=how | NEITHER)
         assert get_traced_memory()[1] <= 8 * MIB
 
 
@@ -85,7 +88,7 @@ def test_heads_are_not_cut_to_save_sums_that_nobody_holds() -> None:
     q, k = (np.broadcast_to(np.float16(1), (64, n, 64)) for n in (32, 2048))
     call = partial(cqs.attention_backward, q, q, k, k, q, np.float32(q[..., 0]), check_weights=False)
     assert plan_of(call).grain.kv_heads is not None
-    assert plan_of(partial(call, return_dkv=False)).grain.kv_heads is None
+    assert plan_of(partial(call, **NEITHER)).grain.kv_heads is None
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
@@ -97,7 +100,24 @@ def test_pytorch_leaves_out_what_no_tensor_needs(is_compiled: bool) -> None:
     (due,) = torch.autograd.grad(((q.requires_grad_() @ k.mT / 8).softmax(-1) @ k).sum(), q)
     torch.testing.assert_close(torch.autograd.grad(attend(q, k, k).sum(), q)[0], due)
     with pytest.raises(BudgetError, match="the gradients themselves take 32"):
-        attend(q, k, k.clone().requires_grad_()).sum().backward()
+        attend(q, *[k.clone().requires_grad_()] * 2).sum().backward()
+
+
+@pytest.mark.parametrize("trained", [1, 2])
+@pytest.mark.parametrize("way", ["eager", "compiled", "jax"])
+def test_keys_or_values_are_trained_beside_wide_others(way: str, trained: int) -> None:
+    D, E = (4, 1024) if trained == 1 else (1024, 4)
+    qkv = [RNG.random((1, n, width), np.float32) for n, width in ((4, D), (8192, D), (8192, E))]  # 32 MiB are frozen
+    due = backward(np.ones((1, 4, E), np.float32), *qkv, how={})[trained]
+    if way == "jax":
+        jax = pytest.importorskip("jax")
+        got = jax.grad(lambda *x: cqs.jax.attention(*x, memory=24 * MIB).sum(), trained)(*map(jax.numpy.asarray, qkv))
+    else:
+        torch, attend = pytest.importorskip("torch"), partial(cqs.autograd.attention, memory=24 * MIB)
+        attend = torch.compile(attend, backend="aot_eager", fullgraph=True) if way == "compiled" else attend
+        tensors = [torch.tensor(x, requires_grad=n == trained) for n, x in enumerate(qkv)]
+        (got,) = torch.autograd.grad(attend(*tensors).sum(), tensors[trained])
+    np.testing.assert_allclose(got, due, atol=1e-5 * abs(due).max())
 
 
 @pytest.mark.parametrize("asked", [(0,), (1,), (2,), (3,), (0, 3)])

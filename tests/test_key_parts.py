@@ -43,7 +43,7 @@ def test_a_part_has_all_queries_and_8_mib_of_sums(mask: Any) -> None:
         {"n_queries": S // 8, "n_keys": S // 4},  # the results would be mostly dq
         {"mask": SlidingWindow(99, offset=S - 32)},
         {"mask": Documents([1] * 32, [S // 32] * 32)},  # sparse, but it reaches all keys
-        {"return_dkv": False},
+        {"return_dk": False, "return_dv": False},
         {"heads": 16},  # a single task holds little more than it returns
     ],
     ids=lambda options: next(iter(options)),

@@ -56,8 +56,8 @@ class Options:
         What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
     of_mask : Constants or None
         The tensors that the mask used in the forward pass, which fills it. None without a graph or a function.
-    asks_dkv, asks_sinks, asks_bias : bool
-        Whether a pass for gradients computes those of keys and values, of the sink logits, and of the bias.
+    asks_dk, asks_dv, asks_sinks, asks_bias : bool
+        Whether a pass for gradients computes those of the keys, of the values, of the sink logits, and of the bias.
     by_tokens : bool
         Whether the output has the layout of `cqs.autograd.layout`.
     """
@@ -68,15 +68,16 @@ class Options:
     dropout: Dropout | None = None
     answers: dict[str, str] = field(default_factory=dict)
     of_mask: Constants | None = None
-    asks_dkv: bool = True
+    asks_dk: bool = True
+    asks_dv: bool = True
     asks_sinks: bool = False
     asks_bias: bool = False
     by_tokens: bool = False
 
     def asking(self, asked: "Inputs | Direction") -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
-        dkv, sinks, bias = map(bool, (asked.k or asked.v, asked.sink_logits, asked.bias))
-        return replace(self, asks_dkv=dkv, asks_sinks=sinks, asks_bias=bias)
+        dk, dv, sinks, bias = map(bool, (asked.k, asked.v, asked.sink_logits, asked.bias))
+        return replace(self, asks_dk=dk, asks_dv=dv, asks_sinks=sinks, asks_bias=bias)
 
     def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
@@ -215,8 +216,8 @@ class Gradients(MappableFunction):
         d, results, x = _grouped(arguments, Cotangents, Forward, Inputs)
         _check_unchanged(options, x)
         return backward(
-            d.dout, d.dlse, (x.q, x.k, x.v, *results), *options.of_pass(x), asks_dkv=options.asks_dkv,
-            asks_sinks=options.asks_sinks, asks_bias=options.asks_bias,
+            d.dout, d.dlse, (x.q, x.k, x.v, *results), *options.of_pass(x), asks_dk=options.asks_dk,
+            asks_dv=options.asks_dv, asks_sinks=options.asks_sinks, asks_bias=options.asks_bias,
         )  # fmt: skip
 
     @staticmethod

@@ -53,15 +53,16 @@ def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Arr
     "cqs::attention_backward",
     mutates_args=(),
     schema=f"(Tensor dout, Tensor dlse, Tensor q, Tensor k, Tensor v, Tensor out, Tensor lse, {_ARGUMENTS}, "
-    "bool asks_dkv, bool asks_sinks, bool asks_bias) -> Tensor[]",
+    "bool asks_dk, bool asks_dv, bool asks_sinks, bool asks_bias) -> Tensor[]",
     **_TAGS,
 )
 def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]:
     """Compute the gradients of q, and those of k and v, sink logits and bias that are asked for."""
     _refuse_forward_mode()
-    *inputs, dkv, sinks, bias = arguments
+    *inputs, dk, dv, sinks, bias = arguments
     saved, changing, options = inputs[:5], *_read(*inputs[:2], *inputs[5:])
-    gradients = backward(dout, dlse, tuple(saved), changing, options, asks_dkv=dkv, asks_sinks=sinks, asks_bias=bias)
+    asks = {"asks_dk": dk, "asks_dv": dv, "asks_sinks": sinks, "asks_bias": bias}
+    gradients = backward(dout, dlse, tuple(saved), changing, options, **asks)
     return [x.contiguous() for x in gradients if x is not None]  # as its fake says
 
 
@@ -90,8 +91,8 @@ def _(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
 
 @attention_backward.register_fake
 def _(dout: Array, dlse: Array, q: Array, k: Array, v: Array, *arguments: Any) -> list[Array]:
-    _, _, _, sinks, bias, *_, asks_dkv, asks_sinks, asks_bias = arguments
-    differentiated = [q, *[k, v] * asks_dkv, *[sinks] * asks_sinks, *[bias] * asks_bias]
+    _, _, _, sinks, bias, *_, asks_dk, asks_dv, asks_sinks, asks_bias = arguments
+    differentiated = [q, *[k] * asks_dk, *[v] * asks_dv, *[sinks] * asks_sinks, *[bias] * asks_bias]
     return [x.new_empty(x.shape) for x in differentiated]
 
 
@@ -108,11 +109,11 @@ def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Array | None, ...]) -
 
 
 def _gradients(operator: Callable[..., Any], ctx: Any, dout: Array, dlse: Array) -> tuple[Array | None, ...]:
-    asks_dkv, (asks_sinks, asks_bias) = any(ctx.needs_input_grad[1:3]), ctx.needs_input_grad[4:6]
+    _, asks_dk, asks_dv, _, asks_sinks, asks_bias = ctx.needs_input_grad[:6]
     out, lse, q, k, v, sinks, bias, mask, seed, *in_mask = ctx.saved_tensors
     saved = q, k, v, out, lse, mask, sinks, bias, seed
-    gradients = iter(operator(dout, dlse, *saved, *ctx.options, *in_mask, asks_dkv, asks_sinks, asks_bias))
-    are_asked = True, asks_dkv, asks_dkv, False, asks_sinks, asks_bias
+    gradients = iter(operator(dout, dlse, *saved, *ctx.options, *in_mask, asks_dk, asks_dv, asks_sinks, asks_bias))
+    are_asked = True, asks_dk, asks_dv, False, asks_sinks, asks_bias
     return *(next(gradients) if is_asked else None for is_asked in are_asked), *[None] * (4 + len(in_mask))
 
 

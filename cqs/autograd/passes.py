@@ -114,7 +114,8 @@ def backward(
     changing: Changing,
     options: dict[str, Any],
     *,
-    asks_dkv: bool,
+    asks_dk: bool,
+    asks_dv: bool,
     asks_sinks: bool,
     asks_bias: bool,
 ) -> tuple[Array | None, ...]:
@@ -138,8 +139,8 @@ def backward(
         of_sinks = sink_logits_backward(dout, out, lse, sinks, dlse, memory=all_options["memory"])
     is_complete = counts_as_complete(sinks)
     gradients: tuple[Array, ...] = attention_backward(
-        dout, q, k, v, out, lse, dlse=dlse, is_complete=is_complete, check_weights=False, return_dkv=asks_dkv,
-        return_dbias=asks_bias, **all_options,
+        dout, q, k, v, out, lse, dlse=dlse, is_complete=is_complete, check_weights=False, return_dk=asks_dk,
+        return_dv=asks_dv, return_dbias=asks_bias, **all_options,
     )  # fmt: skip
     of_captured = (leaf.grad for leaf in leaves_of(score_mod))
     return (*gradients[:3], of_sinks, gradients[3] if asks_bias else None, *of_captured)

@@ -9,7 +9,7 @@ from cqs.backend.allocation import zeros
 from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, plain_arithmetic
 from cqs.backend.row_parts import by_rows
 from cqs.backward.bias import BiasShape
-from cqs.backward.gradients import Gradients, GradientsWithBias
+from cqs.backward.gradients import BOTH, Gradients, GradientsWithBias, Wanted
 from cqs.backward.worker import GradientResult
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
@@ -42,19 +42,20 @@ class GradientAdder:
         Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
     captured : CapturedSums, optional
         Sums for the tensors that a `score_mod` captures.
-    has_dkv : bool
-        Whether keys and values get gradients. If not, these have width 0.
+    wanted : Wanted
+        Whether keys and values get gradients.
     """
 
     def __init__(
         self, plan: Plan, like: Array, bias: Array | Relative | None = None,
-        into: Gradients | GradientsWithBias | None = None, captured: CapturedSums | None = None, has_dkv: bool = True,
+        into: Gradients | GradientsWithBias | None = None, captured: CapturedSums | None = None,
+        wanted: Wanted = BOTH,
     ) -> None:  # fmt: skip
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
         of_q, *of_keys = p.input_shapes.values()
-        self._shapes = of_q, *((*shape[:-1], shape[-1] * has_dkv) for shape in of_keys)
+        self._shapes = of_q, *((*shape[:-1], width) for shape, width in zip(of_keys, wanted.widths(p), strict=True))
         self._is_given = into is not None
         self._is_rounded = into is None and p.dtype != p.accumulator_dtype
         self._are_keys_final = cuts_only_keys(p, plan.strategy, plan.workers, plan.grain.row_groups)

@@ -63,7 +63,8 @@ class BackwardCandidate(GradientCandidate):
         is_whole = self.n_tasks <= 1 and (self.strategy == "cqs" or p.mask.hides_nothing)
         is_here = self._is_compiled and not self.setting.executor_workers  # see `GradientAdder._sum`
         is_adopted = is_whole and is_here and self.setting.output == "new" and self.grain.kv_heads is None
-        result = 0 if is_adopted else (keys * self.has_dkv + sizes.query_rows * call.n_heads * p.width) * a
+        of_keys = sizes.key_tokens * n_kv * self._key_width
+        result = 0 if is_adopted else (of_keys + sizes.query_rows * call.n_heads * p.width) * a
         result += 0 if is_whole and self.bias is not None and self.bias.has_new_sums else of_bias * a
         read = keys * p.itemsize + rows * (p.width + 2 * p.value_width) * a if self.is_staged else 0
         task, whole = read + self._of_rows_and_heads(call, rows), self.gradient_bytes
@@ -87,7 +88,12 @@ class BackwardCandidate(GradientCandidate):
     @property
     def relative_work(self) -> float:
         """Five matrix products, or three without dk and dv, where attention has two."""
-        return 1.5 + self.has_dkv
+        return 1.5 + self._key_width / max(self.problem.width + self.problem.value_width, 1)
+
+    @property
+    def _key_width(self) -> int:
+        """Numbers in the gradients of a key and its value."""
+        return sum(self.wanted.widths(self.problem))
 
     @property
     def call_parts(self) -> int:
@@ -106,10 +112,8 @@ class BackwardCandidate(GradientCandidate):
     def is_lean_alone(self) -> bool:
         """Whether the sums of a single task become the gradients, and those of its threads are small."""
         p, threads = self.problem, self.setting.threads
-        n_bytes = threads * p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
-        are_many = (
-            self.has_dkv and self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
-        )
+        n_bytes = threads * p.n_keys * self._key_width * DTYPES[p.accumulator_dtype].itemsize
+        are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
         return self.setting.output == "new" and not (self.is_staged or are_many)
 
     @property
@@ -120,8 +124,9 @@ class BackwardCandidate(GradientCandidate):
         captured tensors get whole gradients in each task.
         """
         p = self.problem
-        of_a_head = p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
-        n_bytes = prod(p.batch) * p.n_kv_heads * of_a_head * (self.has_dkv or self.is_staged)
+        width = p.width + p.value_width if self.is_staged else self._key_width
+        of_a_head = p.n_keys * width * DTYPES[p.accumulator_dtype].itemsize
+        n_bytes = prod(p.batch) * p.n_kv_heads * of_a_head
         if n_bytes < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
             return 1
         wanted = max(n_bytes // _PART_BYTES, _PARTS_A_THREAD * self.setting.threads)
@@ -135,7 +140,7 @@ class BackwardCandidate(GradientCandidate):
         if not (self.is_staged or holds_copies(p, self.setting)):
             return 0
         rows, keys = self.sizes.query_rows, self.sizes.key_tokens
-        sums = p.input_bytes(rows, keys * self.has_dkv) // p.itemsize * DTYPES[p.accumulator_dtype].itemsize
+        sums = self.wanted.n_numbers(p, rows, keys) * DTYPES[p.accumulator_dtype].itemsize
         return sums + p.input_bytes(rows, keys) * self.is_staged
 
     @property
@@ -144,7 +149,7 @@ class BackwardCandidate(GradientCandidate):
         remedy = "raise it"
         if self.gradient_bytes:
             remedy += f": the gradients themselves take {format_bytes(self.gradient_bytes)}"
-        if self.setting.output == "new" and self.has_dkv:
+        if self.setting.output == "new" and all(self.wanted):
             remedy += "; `cqs.attention_backward` does not count arrays given as `into` (not on GPUs)"
         elif self.setting.output != "new" and self.gradient_bytes:
             remedy += "; give `into` a fourth array, for the gradient of the bias"
@@ -177,7 +182,9 @@ class BackwardCandidate(GradientCandidate):
             return array + mask
         table = backward_table_bytes(self.problem.mask, call.n_queries * call.n_keys, self.grain.block_bytes)
         tables = BACKWARD_TABLES * table + 2 * call.n_keys * call.is_evaluated + UNIT_BYTES * call.n_added_blocks
-        loops = backward_bytes(call.n_keys, call.width, call.value_width, call.itemsize, self.has_dkv)
+        loops = backward_bytes(
+            call.n_keys, call.width, call.value_width, call.itemsize, self.wanted.widths(self.problem)
+        )
         return array + mask + tables + loops
 
     @property

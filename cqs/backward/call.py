@@ -18,7 +18,7 @@ from cqs.backward.adder import GradientAdder
 from cqs.backward.bias import BiasShape
 from cqs.backward.budget import BackwardCandidate
 from cqs.backward.candidate import plan_gradients
-from cqs.backward.gradients import Gradients, GradientsWithBias
+from cqs.backward.gradients import Gradients, GradientsWithBias, Wanted
 from cqs.backward.heads import Differentiate, differentiate_heads
 from cqs.backward.into import checked_into
 from cqs.backward.large_scores import corrected
@@ -56,7 +56,8 @@ class _Options(Options, total=False):
     dlse: Array | None
     is_complete: bool
     check_weights: bool
-    return_dkv: bool
+    return_dk: bool
+    return_dv: bool
     into: Sequence[Array] | None
     progress: Progress
 
@@ -121,7 +122,8 @@ def attention_backward(
     kernel: str = "auto",
     engine: Engine | Executor | None = None,
     strategy: str = "auto",
-    return_dkv: bool = True,
+    return_dk: bool = True,
+    return_dv: bool = True,
     return_dbias: bool = False,
     into: Sequence[Array] | None = None,
     progress: Progress = None,
@@ -175,15 +177,16 @@ def attention_backward(
         Engine that runs the tasks; by default, threads of this machine.
     strategy : {"auto", "cqs", "tiles", "ring", "tree"}
         How the score matrix is cut into tasks.
-    return_dkv : bool
-        Whether to compute dk and dv. If not, they are None, take no memory, and 2 T S (D + E) operations are saved.
+    return_dk, return_dv : bool
+        Whether to compute dk and dv. One that is left out is None, and saves its memory and 2 T S D or 2 T S E
+        operations.
     return_dbias : bool
         Whether to return the gradient of the bias as well. The bias must then be an array or a `Relative`. Within a
         task, heads that share a bias are computed by a single thread.
     into : three or four NumPy arrays, optional
         Arrays that dq, dk and dv are written to, and that are returned: float32, or float64 for float64 inputs. They do
         not count towards `memory`, so memory maps allow gradients that are larger than the machine's memory. Their
-        contents are undefined if the call fails. Not for inputs on a GPU, nor with `return_dkv=False`. With
+        contents are undefined if the call fails. Not for inputs on a GPU, nor if dk or dv is left out. With
         `return_dbias`, a fourth array of that dtype may take the gradient of the bias.
     progress : bool or callable, optional
         As for `cqs.attention`: whether to show a progress bar, or a function of (tasks done, total tasks).
@@ -249,7 +252,7 @@ def attention_backward(
         dout=dout, q=q, k=k, v=v, out=out, lse=lse, dlse=dlse, bias=numbers_of(bias), scale=scale, softcap=softcap
     )
     is_asked = _is_dbias_asked(return_dbias, bias)
-    _check_flags(is_complete, check_weights, return_dkv, into)
+    wanted = _checked_flags(is_complete, check_weights, return_dk, return_dv, into)
     runner = as_engine(engine, q)
     (q, k, v, dout, lse, dlse, numbers, out), hand_out = borrowed(
         by_cupy=False, by_numpy=kernel in ("auto", "numba"), q=q, k=k, v=v, dout=dout, lse=lse, dlse=dlse,
@@ -273,9 +276,9 @@ def attention_backward(
         setting = _setting(runner, like, scores, name, sums is not None)
         scheduler = Scheduler(workers, strategy, memory, with_swept(setting, problem, bias))
         shape = BiasShape.of(bias, problem, isinstance(sums, GradientsWithBias)) if is_asked else None
-        plan_for = partial(_plan, problem, scheduler, read, scores, shape, bool(return_dkv))
+        plan_for = partial(_plan, problem, scheduler, read, scores, shape, wanted)
         source = GradientSource(problem, inputs, **opened, lse=ArrayInput(lse[..., None]))
-        worker = GradientWorker(problem, source, _KERNELS[name], scores, bias=shape, has_dkv=bool(return_dkv))
+        worker = GradientWorker(problem, source, _KERNELS[name], scores, bias=shape, wanted=wanted)
 
         def errors_in(rows_of: RowsOf) -> Array:
             with budget_beside(memory, BYTES_PER_ROW * prod(lse.shape), "for the huge log-sum-exps") as left:
@@ -291,7 +294,7 @@ def attention_backward(
             warn_of_incomplete_lse(lse, rest)
         worker = replace(worker, source=source.with_rows(exact_dlse, rest), grain=plan.grain)
         gradients = _run(runner, plan, worker, stack.enter_context(reported), trained, sums)
-        gradients = gradients if return_dkv else gradients._replace(dk=None, dv=None)
+        gradients = gradients._replace(**{name: None for name, is_wanted in wanted._asdict().items() if not is_wanted})
         n_given = len(sums or ())
         return type(gradients)(*(x if x is None or n < n_given else hand_out(x) for n, x in enumerate(gradients)))
 
@@ -306,9 +309,9 @@ def _run(
 ) -> Gradients | GradientsWithBias:
     """Run the tasks of a plan, and return the sums of their results."""
     captured = None if worker.scores is None else worker.scores.captured
-    adder = GradientAdder(plan, like_of(worker.source.inputs.q), trained_bias, into, captured, worker.has_dkv)
+    adder = GradientAdder(plan, like_of(worker.source.inputs.q), trained_bias, into, captured, worker.wanted)
     D, E = plan.problem.width, plan.problem.value_width
-    report.start(plan, effort=(2 * D + E) / (D + E) + worker.has_dkv)  # five products or three, where attention has two
+    report.start(plan, effort=(2 * D + E + sum(worker.wanted.widths(plan.problem))) / (D + E))  # relative to attention
     run: Any = engine.run  # engines pass on whatever the worker returns
     run(plan, replace(worker, emit=report.emit), counting(report, len(plan), adder.add))
     gradients = adder.result()
@@ -317,11 +320,14 @@ def _run(
     return gradients
 
 
-def _check_flags(is_complete: bool, check_weights: bool, return_dkv: bool, into: object) -> None:
+def _checked_flags(is_complete: bool, check_weights: bool, return_dk: bool, return_dv: bool, into: object) -> Wanted:
     true_or_false("is_complete", is_complete, "True says that `lse` has no other keys and no huge sinks")
     true_or_false("check_weights", check_weights, "False leaves out the warning of an `lse` that does not fit")
-    if not true_or_false("return_dkv", return_dkv, "False leaves out the gradients of k and v") and into is not None:
-        raise OptionError.of("into", "be left out with `return_dkv=False`", type(into).__name__, "dq is returned")
+    for name, x in (("k", return_dk), ("v", return_dv)):
+        if not true_or_false(f"return_d{name}", x, f"False leaves out the gradient of {name}") and into is not None:
+            rule = f"be left out with `return_d{name}=False`"
+            raise OptionError.of("into", rule, type(into).__name__, "the other gradients are returned")
+    return Wanted(bool(return_dk), bool(return_dv))
 
 
 def _is_dbias_asked(return_dbias: bool, bias: Array | ALiBi | Relative | None) -> bool:
@@ -348,12 +354,12 @@ def _plan(
     read: dict[str, Input],
     scores: Scores | None,
     bias: BiasShape | None,
-    has_dkv: bool,
+    wanted: Wanted,
     has_rest: bool,
 ) -> Plan:
     """Return the plan; see `plan_gradients` and `BackwardCandidate` for the arguments."""
     heads_differ = any(prod(x.lead[-1:]) > 1 for x in (problem.mask, scores) if x is not None)
-    make = partial(BackwardCandidate, has_dkv=has_dkv, has_rest=has_rest, heads_differ=heads_differ)
+    make = partial(BackwardCandidate, wanted=wanted, has_rest=has_rest, heads_differ=heads_differ)
     return plan_gradients(make, problem, scheduler, read, bias)
 
 

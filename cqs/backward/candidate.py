@@ -6,6 +6,7 @@ from functools import partial
 from math import prod
 
 from cqs.backward.bias import BiasShape
+from cqs.backward.gradients import BOTH, Wanted
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule import Grain, Plan, Scheduler
 from cqs.schedule.call_shape import CallShape
@@ -27,12 +28,12 @@ class GradientCandidate(PassCandidate):
     ----------
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
-    has_dkv : bool
+    wanted : Wanted
         Whether the gradients of keys and values are.
     """
 
     bias: BiasShape | None = None
-    has_dkv: bool = True
+    wanted: Wanted = BOTH
 
     @property
     def _head_parts(self) -> int:
@@ -53,7 +54,7 @@ class GradientCandidate(PassCandidate):
     def _sums_bytes(self, *, of_inputs: bool) -> int:
         """Return the bytes of the gradient of the bias, and of those of q, k and v if asked, with their sums."""
         p, a = self.problem, DTYPES[self.problem.accumulator_dtype].itemsize
-        n_bytes = p.input_bytes(p.n_queries, p.n_keys * self.has_dkv) * of_inputs
+        n_bytes = self.wanted.n_numbers(p, p.n_queries, p.n_keys) * p.itemsize * of_inputs
         if p.itemsize != a and n_bytes:  # see `GradientAdder`
             are_final = self.local is None and cuts_only_keys(p, self.strategy, self.workers, self.grain.row_groups)
             summed = p.input_bytes(p.n_queries, 0) if are_final else n_bytes

@@ -79,7 +79,7 @@ def differentiate(
     chunks : sequence of KeyChunk
         Keys and values, `(*, s, D)` and `(*, s, E)`, side by side. Neighbouring query heads may share a key head.
     gradients : sequence of KeyChunk
-        Accumulators of dtype `dtype` for the gradients of each chunk. The contribution is added in place. If they have
+        Accumulators of dtype `dtype` for the gradients of each chunk. The contribution is added in place. For those of
         width 0, it is not computed.
     scale, region
         See `cqs.kernels.Attend`. Mask and scores are those of these heads. A `score_mod` must take tensors.
@@ -138,10 +138,11 @@ def differentiate(
                 return region.visible(block, pieces)
 
             dq[..., window, :] += scale * arrays.weighted("dq", dscores, k, sees)
-            if any(x.shape[-1] for x in gradients[0]):
+            if gradients[0].k.shape[-1]:
                 by_key = arrays.weighted("dk", dscores.mT, q, lambda: sees().mT)  # called immediately
                 by_key *= scale
                 add_at(by_key, places, [g.k for g in gradients])
+            if gradients[0].v.shape[-1]:
                 add_at(arrays.weighted("dv", weights.mT, dout, lambda: sees().mT), places, [g.v for g in gradients])
             del scores, weights, hidden, dscores  # the hashes of the next block may need their room
         advance(prod(lead) * len(block))

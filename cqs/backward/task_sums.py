@@ -5,6 +5,7 @@ from itertools import accumulate, pairwise
 from cqs.backend.allocation import zeros
 from cqs.backend.arrays import dtype_of, namespace_of
 from cqs.backward.bias import BiasShape
+from cqs.backward.gradients import BOTH, Wanted
 from cqs.kernels import KeyChunk
 from cqs.schedule import Bundle, Group, Task
 from cqs.types import Array
@@ -25,8 +26,8 @@ class TaskSums:
         Shape of the bias, if it gets sums.
     dtype : str
         Dtype of all sums.
-    has_dkv : bool
-        Whether keys and values get gradients. If not, their sums have width 0.
+    wanted : Wanted
+        Whether keys and values get gradients.
 
     Attributes
     ----------
@@ -35,15 +36,15 @@ class TaskSums:
     """
 
     def __init__(
-        self, task: Task, keys: dict[Group, KeyChunk], bias: BiasShape | None, dtype: str, has_dkv: bool = True
+        self, task: Task, keys: dict[Group, KeyChunk], bias: BiasShape | None, dtype: str, wanted: Wanted = BOTH
     ) -> None:
         self._heads, self._shape, self._dtype = task.heads, bias, dtype
         self.queries: list[Array] = []
-        self.keys = {
-            group: KeyChunk(*(self.zeros((*x.shape[:-1], x.shape[-1] * has_dkv), x) for x in chunk))
-            for group, chunk in keys.items()
-        }
+        self.keys = {group: KeyChunk(*map(self._sums_for, chunk, wanted)) for group, chunk in keys.items()}
         self.bias: list[Array] = []
+
+    def _sums_for(self, x: Array, is_wanted: bool) -> Array:
+        return self.zeros((*x.shape[:-1], x.shape[-1] * is_wanted), x)
 
     def zeros(self, shape: tuple[int, ...], like: Array) -> Array:
         """Return new sums, of the library and device of an array."""

@@ -8,6 +8,7 @@ from typing import Self
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic, row_dots
 from cqs.backward.bias import BiasShape
 from cqs.backward.deltas import compiled_row_dots
+from cqs.backward.gradients import BOTH, Wanted
 from cqs.backward.heads import Differentiate
 from cqs.backward.kernel import QueryRows
 from cqs.backward.numba import differentiate_compiled
@@ -81,8 +82,8 @@ class GradientWorker:
         Whether events are returned with the result, for example from another process.
     bias : BiasShape, optional
         Shape of the bias, if its gradient is requested.
-    has_dkv : bool
-        Whether the gradients of keys and values are computed. If not, they have width 0.
+    wanted : Wanted
+        Whether the gradients of keys and of values are computed.
     only : Task, optional
         The task whose inputs it has, if it does not have all; see `for_task`.
     """
@@ -95,7 +96,7 @@ class GradientWorker:
     emit: Emit = None
     records: bool = False
     bias: BiasShape | None = None
-    has_dkv: bool = True
+    wanted: Wanted = BOTH
     only: Task | None = None
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
@@ -118,7 +119,7 @@ class GradientWorker:
         refuse_other_tasks(self.only, task)
         with task_events(task.index, self.emit, self.records) as (emit, events), plain_arithmetic():
             keys = {group: self.source.keys(group, task.heads) for group in task.key_groups}
-            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype, self.has_dkv)
+            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype, self.wanted)
             scores = None if self.scores is None else self.scores.of_task()
             for bundle in task.bundles:
                 self._add(task, bundle, [keys[group] for group in bundle.keys], scores, sums, threads, emit)

@@ -228,9 +228,9 @@ def _new_differentiable(
     def forward(*primals: Any) -> tuple[tuple[Array, Array], tuple[Any, ...]]:
         q, k, v, arrays = jax.tree.map(lambda x: x.value, primals)
         out, lse = (sharded_like(x, q, -1) for x in called(wide_output, (out_type, lse_type), q, k, v, arrays))
+        named = primals[3] | {"k": primals[1], "v": primals[2]}
         # lengths tell which arrays are differentiated; of the keys, JAX only remembers those of its latest trace
-        marks = {name: jax.numpy.zeros(int(x.perturbed)) for name, x in primals[3].items()}
-        marks |= dict.fromkeys("kv", jax.numpy.zeros(int(primals[1].perturbed or primals[2].perturbed)))
+        marks = {name: jax.numpy.zeros(int(x.perturbed)) for name, x in named.items()}
         return (out.astype(q.dtype), lse), (q, k, v, out, lse, arrays, marks)
 
     def backward(residuals: tuple[Any, ...], cotangents: tuple[Any, Any]) -> tuple[Any, ...]:
@@ -313,7 +313,7 @@ def _gradients(
         named["sink_logits"] = sink_logits_backward(dout, out, lse, sinks, dlse, memory=joined["memory"])
     gradients = attention_backward(
         dout, q, k, v, out, lse, dlse=dlse, is_complete=counts_as_complete(sinks), check_weights=False,
-        return_dkv="k" in differentiated, return_dbias=asks_bias, **joined,
+        return_dk="k" in differentiated, return_dv="v" in differentiated, return_dbias=asks_bias, **joined,
     )  # fmt: skip
     named |= zip(("q", "k", "v", "table" if "table" in arrays else "bias"), gradients, strict=False)
     return tuple(named[name] for name in ("q", *differentiated))

@@ -50,7 +50,7 @@ _VALUE_COPIES = 5  # arrays like the values that `sum_of_not_finite` adds; the N
 _HALF, _JOINED_BLOCKS, _CUDNN_WORKSPACE = 2, 32, 1 << 20  # bytes of a number, blocks, bytes; see `cqs.kernels.cudnn`
 
 
-def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int, has_dkv: bool) -> int:
+def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int, of_sums: tuple[int, int]) -> int:
     """Return a bound of the compiled backward pass's work space; see `room_sizes` in `cqs.kernels.compiled.backward`.
 
     Parameters
@@ -61,14 +61,14 @@ def backward_bytes(n_keys: int, width: int, value_width: int, itemsize: int, has
         D and E.
     itemsize : int
         Bytes of a number: 4 or 8.
-    has_dkv : bool
-        Whether there are sums for the keys and values of one head.
+    of_sums : two int
+        Widths of the sums for the keys and values of one head: D and E, or 0 if there are none.
     """
-    wide = sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in (width, value_width))
+    wide, summed = (sum(-(-n // LONGEST_VECTOR) * LONGEST_VECTOR for n in x) for x in ((width, value_width), of_sums))
     tiles, lanes = TILE_KEYS * (3 * PANEL + LONGEST_VECTOR), 2 * BACKWARD_LANES + 3 * PANEL
     of_changes = PANEL * (TILE_KEYS + _OF_A_LANE)
     gaps = LINE_BYTES * (2 * MOST_NUMBA_KEYS + _BACKWARD_BUFFERS)  # after copied rows, and to align buffers
-    of_keys = (MOST_NUMBA_KEYS + n_keys * has_dkv) * wide + -(-n_keys // PAGE_KEYS)
+    of_keys = MOST_NUMBA_KEYS * wide + n_keys * summed + -(-n_keys // PAGE_KEYS)
     return itemsize * (4 * BACKWARD_LANES * wide + of_keys + tiles + lanes + of_changes) + gaps
 
 

@@ -209,7 +209,7 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
     """Call `add_pairs` for all panels. `column` is that of the piece's first key, and `bias` is for the first row."""
     first, tiles, noted, scratch = column + keys.first, address_of(room[4]), address_of(room[9]), address_of(room[10])
     all_dk, all_dv = sums.dk + first * sums.width * ITEM, sums.dv + first * sums.value_width * ITEM
-    if sums.width == 0:
+    if sums.width + sums.value_width == 0:
         dk, dv = np.int64(0), np.int64(0)
     elif keys.listed == 0:
         dk, dv = all_dk, all_dv
@@ -220,11 +220,12 @@ def _add_keys(block, keys, column, change, factor, room, sums, bias):
         fill(dv, keys.n * sums.value_width, _ZERO)
         for i in range(keys.n):  # they may be many pages apart
             open_keys(sums, first + nth(keys.listed, i), first + nth(keys.listed, i) + 1)
+    dk, dv = dk * (sums.width != 0), dv * (sums.value_width != 0)
     for n in range(-(-block.n_lanes // PANEL)):
         panel = _panel(block, n)
         of_panel = BiasSums(bias.place + panel.lane * max(bias.row, 0), bias.row, bias.item)
         add_pairs(panel, keys, change, tiles, noted, scratch, factor, dk, dv, of_panel)
-    if keys.listed != 0 and dk != 0:
+    if keys.listed != 0:  # nothing is read for a width of 0
         scatter(dk, keys.n, sums.width, keys.listed, all_dk)
         scatter(dv, keys.n, sums.value_width, keys.listed, all_dv)
 
@@ -281,7 +282,7 @@ def differentiate(
         Locations of the queries and of the output gradients; see `cqs.kernels.compiled.loops.attend`.
     chunks, gradients : int64, `(batch, n, 2, 6)`
         Locations of keys and values, and of their gradients, to which the contribution of these pairs is added.
-        If the gradients have width 0, they are not computed.
+        Gradients of width 0 are not computed.
     starts : int64, `(n + 1,)`
         Number of keys before each chunk, and in total.
     lse, delta : REAL, `(heads, T)`

@@ -126,7 +126,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
     factor : REAL
         Factor that turns products into scores, if these are not changed.
     dk, dv : address of sums `(n, D')` and `(n, E')`
-        Accumulators for the gradients of keys and values; 0 if those are not wanted.
+        Accumulators for the gradients of keys and values; 0 for one that is not wanted.
     bias : BiasSums
         Accumulator for gradients of scores, for the first key of the piece and the panel's first lane, or token 0 if
         diagonals share a sum. If there is one, all lanes belong to one head.
@@ -149,7 +149,7 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         dk_here, dv_here = dk + n_before * row, dv + n_before * value_row
         # both products come first, since they overwrite `slopes`
         _products(panel, k, keys.k_row, n, panel.queries, panel.depth, tile, (v, n * value_row), slopes)
-        ahead = dv_here, (n * value_row if dk != 0 else 0)
+        ahead = dv_here, (n * value_row if dv != 0 else 0)
         _products(panel, v, keys.v_row, n, panel.douts, panel.value_depth, dtile, ahead, slopes)
         if is_bent:
             _cap(tile, slopes, n, n_vectors, change.factor, change.cap)
@@ -170,7 +170,8 @@ def add_pairs(panel, keys, change, tile, between, room, factor, dk, dv, bias):
         n_wide, n_value_wide = padded(panel.depth) // LANES, padded(panel.value_depth) // LANES
         ahead = dk_here, (n * row if panel.dots != 0 and dk != 0 else 0)
         multiply_ahead(dtile, ITEM, ROW, k, keys.k_row, panel.dq, row, n_lanes, n_wide, n, True, OWN_KIND, ahead)
-        if dk != 0:
+        if dv != 0:
             multiply(tile, ROW, ITEM, panel.dout_rows, value_row, dv_here, value_row, n, n_value_wide, n_lanes, True)
+        if dk != 0:
             multiply(dtile, ROW, ITEM, panel.q_rows, row, dk_here, row, n, n_wide, n_lanes, True)
         round_as_before(rounding)
