@@ -10,6 +10,7 @@ import numpy as np
 from cqs.errors import BackendError, CQSError, OptionError
 
 __all__ = [
+    "LSE_ALONE",
     "as_index",
     "check_inputs",
     "check_listener",
@@ -26,6 +27,8 @@ __all__ = [
     "unmasked_answer",
     "whole_number",
 ]
+
+LSE_ALONE = "if only the log-sum-exp is needed, give zeros of width 1"  # the remedy for missing values
 
 
 def whole_number(name: str, value: object, least: int, remedy: str, error: type[CQSError] = OptionError) -> int:
@@ -81,7 +84,8 @@ def check_inputs(*, has_numbers: bool = True, **inputs: object) -> None:
     """Refuse inputs that are None, nested or distributed, and tensors on the device "meta" if numbers are needed."""
     for name, x in inputs.items():
         if x is None:
-            raise BackendError.of(name, "be an array, or the path of one", None, "was it loaded?")
+            remedy = LSE_ALONE if name == "v" else "was it loaded?"
+            raise BackendError.of(name, "be an array, or the path of one", None, remedy)
         if getattr(x, "is_nested", False):
             remedy = "give its `values()`, heads first, and `mask=cqs.masks.Documents(lengths)`"
             raise BackendError.of(name, "be a tensor of one shape", "a nested tensor", remedy)

@@ -11,7 +11,7 @@ from zlib import crc32
 import numpy as np
 
 from cqs.broadcasting import broadcasts
-from cqs.checks import true_or_false
+from cqs.checks import LSE_ALONE, true_or_false
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.masks import Causal, Documents, Mask, NoMask, is_json, mask_from_dict
 from cqs.masks.algebra import operands_of, outline_of
@@ -109,7 +109,7 @@ class AttentionProblem:
         """
         arrays = {"q": q, "k": k, "v": v}
         shapes = {name: _checked_shape(name, array) for name, array in arrays.items()}
-        _check_shapes(shapes, "x" if all(map(_has_new_axes, arrays.values())) else "np.asarray(x)")
+        _check_shapes(shapes, arrays)
         dtypes = {name: dtype_name(array) for name, array in arrays.items()}
         _check_dtypes(dtypes)
         (*batch, H, T, D), (*_, G, S, _), (*_, E) = shapes.values()
@@ -231,7 +231,7 @@ class AttentionProblem:
         problem = cls(**{**values, "batch": tuple(values["batch"]), "mask": mask_from_dict(values["mask"])})
         _check_fields(values["mask"], problem.mask.to_dict())
         inputs = {name: SimpleNamespace(shape=x, dtype=problem.dtype) for name, x in problem.input_shapes.items()}
-        _check_shapes({name: _checked_shape(name, x) for name, x in inputs.items()})
+        _check_shapes({name: _checked_shape(name, x) for name, x in inputs.items()}, inputs)
         _check_dtypes({name: dtype_name(x) for name, x in inputs.items()})
         mask = problem.mask.bind(problem.batch, problem.n_heads, problem.n_queries, problem.n_keys)
         return replace(problem, scale=_checked_scale(problem.scale, problem.width), mask=mask)
@@ -267,20 +267,23 @@ def _checked_shape(name: str, array: Array) -> tuple[int, ...]:
     return shape
 
 
-def _has_new_axes(array: Array) -> bool:
-    """Whether `array[None]` adds an axis, as it does for arrays in memory, but not for files, Series or DataArrays."""
+def _with_new_axes(array: Array) -> str:
+    """Return an expression to which `[None]` adds an axis. It does not to files, Series or DataArrays."""
 
     def is_in_memory(x: Array) -> bool:
         return hasattr(x, "__array_namespace__") or hasattr(x, "__torch_function__")
 
     # `array` is what an input wraps; of MONAI's tensors, it is a conversion, which may be slow or fail
-    return is_in_memory(array) or is_in_memory(getattr(array, "array", None))
+    if is_in_memory(array) or is_in_memory(getattr(array, "array", None)):
+        return "x"
+    return "np.load(x, mmap_mode='r')" if str(getattr(array, "path", "")).endswith(".npy") else "np.asarray(x)"
 
 
-def _check_shapes(shapes: dict[str, tuple[int, ...]], x: str = "x") -> None:
-    """Raise a ShapeError if the shapes do not fit together. `x` is an expression for an array that takes new axes."""
+def _check_shapes(shapes: dict[str, tuple[int, ...]], arrays: dict[str, Array]) -> None:
+    """Raise a ShapeError if the shapes do not fit together."""
     for name, shape in shapes.items():
         if len(shape) < 3:
+            x = _with_new_axes(arrays[name])
             remedy = f"add a heads axis, `{x}[None]`, for a single head"
             if len(shape) == 1:
                 remedy = f"`{x}[None, :, None]` is one head with a width of 1"
@@ -298,9 +301,8 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], x: str = "x") -> None:
         raise ShapeError.of("k", f"have the width of `q`, {q[-1]}", f"shape {k}", remedy)
     if q[-1] < 1 or v[-1] < 1 or q[-3] < 1 or k[-3] < 1:
         name, shape = next((n, s) for n, s in shapes.items() if s[-1] < 1 or s[-3] < 1)
-        raise ShapeError.of(
-            name, "have at least one head and a width of at least 1", f"shape {shape}", "check its axes"
-        )
+        remedy = LSE_ALONE if name == "v" and shape[-1] == 0 else "check its axes"
+        raise ShapeError.of(name, "have at least one head and a width of at least 1", f"shape {shape}", remedy)
     if k[-3:-1] != v[-3:-1]:
         remedy = "each key belongs to one value"
         raise ShapeError.of("v", f"have the heads and tokens of `k`, {k[-3:-1]}", f"shape {v}", remedy)

@@ -15,7 +15,7 @@ from cqs.backend.arrays import is_dual, is_tensor, may_have_derivative
 from cqs.backend.cuda_libraries import import_cupy
 from cqs.backend.dlpack import in_autocast
 from cqs.backend.interrupts import restoring_settings
-from cqs.checks import check_inputs, fraction, true_or_false, whole_number
+from cqs.checks import LSE_ALONE, check_inputs, fraction, true_or_false, whole_number
 from cqs.engines import Engine, as_engine
 from cqs.errors import BackendError, OptionError, refuse_unknown
 from cqs.graphs import hidden_from_checkpoints, is_traced_by_torch, is_transformed_by_torch, untraced
@@ -217,6 +217,7 @@ def _check_differentiable(q: Any, k: Any, v: Any, sink_logits: Any, scale: Any, 
     for name, x in (("q", q), ("k", k), ("v", v), ("sink_logits", q if sink_logits is None else sink_logits)):
         if not is_tensor(x):
             remedy = "for other libraries there is `cqs.attention_backward`"
+            remedy = LSE_ALONE if name == "v" and x is None else remedy
             raise BackendError.of(name, "be a torch tensor", type(x).__name__, remedy)
     check_inputs(has_numbers=score_mod is not None, q=q, k=k, v=v)
     for name, x in (("scale", scale), ("softcap", softcap)):
