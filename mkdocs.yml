@@ -66,6 +66,8 @@ nav:
       - JAX: how-to/jax.md
       - Images and video: how-to/images-and-video.md
       - Long-context models: how-to/long-context-models.md
+      - Speech: how-to/speech.md
+      - Retrieval and recommenders: how-to/retrieval.md
       - Decoding: how-to/decoding.md
       - Where attention goes: how-to/attention-maps.md
       - Kernel regression: how-to/kernel-regression.md
