@@ -71,6 +71,23 @@ def test_a_batch_that_shares_keys_shares_their_gradients(lead: tuple[int, ...], 
     assert got.stride() == q.stride()
 
 
+@pytest.mark.parametrize(
+    ("T", "S", "is_trained", "options"),
+    [
+        (3, 2000, False, {}),
+        (3, 20, True, {}),
+        (1500, 2000, True, {}),
+        (3, 2000, True, {"dropout_p": 0.1}),
+        (300, 2000, True, {"memory": "16 MiB"}),
+    ],
+)
+def test_axes_stay_where_little_would_be_saved(T: int, S: int, is_trained: bool, options: dict[str, Any]) -> None:
+    q, k = numbers(64, 2, T, 16), numbers(1, 2, S, 16).requires_grad_(is_trained)
+    with patch.object(cqs.autograd.sdpa, "attention") as attention:
+        ours(q, k, k, **options)
+    assert attention.call_args.args[0].shape == q.shape
+
+
 def test_causal_masks_of_pytorch_are_taken() -> None:
     from torch.nn.attention.bias import causal_lower_right
 

@@ -10,9 +10,9 @@ from cqs.schedule.lean import SMALL_BYTES
 from cqs.types import Array
 from cqs.units import parse_bytes
 
-__all__ = ["is_better_by_tokens", "write_by_tokens"]
+__all__ = ["OUTPUTS_HELD", "is_better_by_tokens", "write_by_tokens"]
 
-_OUTPUTS_HELD = 4  # at most, while the copy is made: both layouts, and the log-sum-exps with their rounding errors
+OUTPUTS_HELD = 4  # at most, while the copy is made: both layouts, and the log-sum-exps with their rounding errors
 _KEYS_A_THREAD = 256  # from which a row takes much longer to compute on all threads than to copy on one
 
 
@@ -26,7 +26,7 @@ def is_better_by_tokens(q: Array, v: Array, memory: int | str | None) -> bool:
     if not q.ndim == v.ndim == 4 or not q.is_cpu:
         return False
     n_bytes = max(q.itemsize, 4) * prod(q.shape[:-1]) * v.shape[-1]
-    if memory is not None and _OUTPUTS_HELD * n_bytes > parse_bytes("memory", memory):
+    if memory is not None and OUTPUTS_HELD * n_bytes > parse_bytes("memory", memory):
         return bool(min(q.shape[1:3]) > 1)  # else both layouts are the same
     if n_bytes <= SMALL_BYTES:
         return False

@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
-from math import lcm
+from math import inf, lcm, prod
 from typing import Any, Literal, Never, cast
 
 from cqs.autograd.call import attention, attention_by_tokens, is_differentiated
+from cqs.autograd.layout import OUTPUTS_HELD
 from cqs.autograd.mask_copies import downloaded
 from cqs.broadcasting import broadcasts, unexpanded
 from cqs.checks import check_inputs, true_or_false
@@ -14,7 +15,9 @@ from cqs.engines import Engine
 from cqs.errors import BackendError, DTypeError, ShapeError, refuse_unknown
 from cqs.graphs import is_in_graph, is_traced_by_torch, is_transformed_by_torch
 from cqs.masks.conversion import is_causal_bias
+from cqs.schedule.lean import SMALL_BYTES
 from cqs.types import Array
+from cqs.units import parse_bytes
 
 __all__ = ["mask_or_bias", "scaled_dot_product_attention"]
 
@@ -76,8 +79,8 @@ def scaled_dot_product_attention(
     keys and values with different numbers of heads. For the backward pass, each graph of `torch.compile` keeps a copy
     of a boolean mask.
 
-    If keys and values have length 1 along a batch axis, and outnumber the queries of an entry, all entries share their
-    gradients. The output is then copied, beyond `memory`. Not so with dropout or grouped heads, nor in a graph.
+    If trained keys and values have length 1 along a batch axis, its entries share their gradients, where that saves
+    much memory and `memory` has room for a copy of the output. Not so with dropout or grouped heads, nor in a graph.
 
     If `query` is a transposed `(B, T, H, D)`, so is the output. It is copied for that if this is faster, as with few
     keys, and `memory` has room. The copy is made beyond `memory` on a GPU, in a graph, under `vmap`, and with dropout.
@@ -100,12 +103,8 @@ def scaled_dot_product_attention(
     hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]))
     if q.requires_grad or k.requires_grad or v.requires_grad:
         hiding["mask"] = _kept(hiding["mask"])
-    # dropout must not depend on `memory`, and under a budget only gradients are worth a copy of the output
-    may_swap = (
-        isinstance(dropout_p, (int, float)) and not dropout_p and (memory is None or is_differentiated(key, value))
-    )
     attend = attention_by_tokens if by_tokens else attention
-    if may_swap and (axis := _sharing_axis(q, k, key, value)) is not None:
+    if (axis := _axis_to_swap(q, key, value, dropout_p, memory)) is not None:
         attend, k, v = partial(_with_axis_as_heads, axis, by_tokens), key, value
     out = attend(
         q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
@@ -156,18 +155,24 @@ def _repeats_one_head(q: Array, k: Array, v: Array) -> bool:
     return bool(k.stride(-3) == v.stride(-3) == 0)
 
 
-def _sharing_axis(q: Array, k: Array, key: Array, value: Array) -> int | None:
-    """Return a batch axis along which more queries share many keys than along the heads, or None; also in a graph.
+def _axis_to_swap(q: Array, key: Array, value: Array, dropout_p: float, memory: int | str | None) -> int | None:
+    """Return a batch axis along which trained keys are shared, if gradients for each entry would be much larger.
 
-    `q` and `k` are broadcast, and `key` and `value` are not.
+    None with dropout, which must drop the same weights with and without gradients, and in a graph, which serves any
+    sizes. Only `q` is broadcast.
     """
-    if q.ndim < 4 or is_in_graph(q) or k.shape[-2] <= q.shape[-2]:
+    if q.ndim < 4 or is_in_graph(q) or not isinstance(dropout_p, (int, float)) or dropout_p:
         return None
-    H, G = q.shape[-3], k.shape[-3]
-    if any(x.ndim > 2 and x.shape[-3] not in (1, H) for x in (key, value)) or 0 in q.shape:
-        return None
+    *_, H, T, D = q.shape
+    (S, E), heads = value.shape[-2:], {x.shape[-3] for x in (key, value) if x.ndim > 2}
     shared = [axis for axis in range(-q.ndim, -3) if all(x.ndim < -axis or x.shape[axis] == 1 for x in (key, value))]
-    return max((axis for axis in shared if q.shape[axis] > H // G), key=q.size, default=None)
+    if not shared or not heads <= {1, H} or key.shape[-2:] != (S, D) or not is_differentiated(key, value):
+        return None
+    axis, of_a_number = max(shared, key=q.size), prod(q.shape[:-2]) * max(q.itemsize, 4)  # bytes, over all heads
+    n_now = 1 if H in heads else H  # heads that share a key
+    saved = of_a_number * S * (D + E) * (1 / max(n_now, 1) - 1 / max(q.shape[axis], 1))
+    room = min(saved, inf if memory is None else parse_bytes("memory", memory))
+    return axis if saved > SMALL_BYTES and OUTPUTS_HELD * of_a_number * T * E <= room else None
 
 
 def _with_axis_as_heads(
