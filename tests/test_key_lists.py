@@ -60,6 +60,16 @@ def test_the_complement_is_evaluated_in_blocks_and_counted_by_its_lists(monkeypa
     assert (mask.has_edges, mask.most_spans) == (False, 0)  # a kernel would compute a key once for each span
     monkeypatch.setattr(KeyLists, "block", None)
     assert (mask.count(rows, cols), mask.reach(rows, cols)) == (2 * 10**9 - 3, (cols,))
+    assert (mask & Causal(10**6)).count(rows, cols) == 2 * 10**6 + 3 - 2
+
+
+@given(lead=st.sampled_from([(), (3,), (2, 1)]), rule=st.sampled_from(sorted(RULES)), rows=runs, cols=runs)
+def test_a_complement_is_counted_like_its_array(lead: tuple[int, ...], rule: str, rows: range, cols: range) -> None:
+    lists = drawn(*lead, T, 9, n_keys=40)
+    mask, array = (RULES[rule](~x & Causal(3)).bind((2,), 3, T, S) for x in (KeyLists(lists), as_array(lists)))
+    assert mask.count(rows, cols) == array.count(rows, cols)
+    padded = (x & KeyLengths([9, 30]) for x in (mask, array))
+    assert len({x.bind((2,), 3, T, S).count(rows, cols) for x in padded}) == 1
 
 
 def test_many_lists_reach_little_beside_their_keys() -> None:

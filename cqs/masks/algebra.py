@@ -15,7 +15,7 @@ from cqs.masks.arbitrary import Dense
 from cqs.masks.bands import NoMask
 from cqs.masks.blocks import Blocks
 from cqs.masks.cases import Cases, count_by_cases, counts_by_cases
-from cqs.masks.complement import OF_FIRST_KEYS, Not
+from cqs.masks.complement import OF_FIRST_KEYS, Not, count_with_holes
 from cqs.masks.conversion import as_mask
 from cqs.masks.key_lists import KeyLists
 from cqs.masks.mask import MOST_EVALUATED, Coverage, Mask
@@ -260,7 +260,8 @@ class And(_Pair):
 
     def count(self, rows: range, cols: range) -> int:
         """Return the count of one mask where the other hides nothing, else count what both show."""
-        return self._counted(rows, cols, decisive=Coverage.EMPTY)
+        n = None if self.has_edges else count_with_holes(list(self.parts()), rows, cols)
+        return self._counted(rows, cols, decisive=Coverage.EMPTY) if n is None else n
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the intersection of what the masks reach."""

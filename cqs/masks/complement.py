@@ -3,6 +3,8 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_
 from typing import Any
 
 import numpy as np
@@ -16,7 +18,7 @@ from cqs.masks.padding import Corner, KeyLengths
 from cqs.masks.spans import gaps_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["OF_FIRST_KEYS", "Not"]
+__all__ = ["OF_FIRST_KEYS", "Not", "count_with_holes"]
 
 # Masks under which a query sees the first n keys, for some n. Even empty spans begin with the first key of `cols`.
 OF_FIRST_KEYS = (Causal, Corner, KeyLengths, PrefixLM, Sinks)
@@ -131,3 +133,13 @@ class Not(Mask):
     def count(self, rows: range, cols: range) -> int:
         """Return the area of the rectangle minus the pairs that are visible under the mask."""
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
+
+
+def count_with_holes(parts: Sequence[Mask], rows: range, cols: range) -> int | None:
+    """Count the intersection of rules and one `~KeyLists` without evaluating pairs. None for other parts."""
+    *rules, holes = sorted(parts, key=lambda part: not part.has_edges)
+    if not (type(holes) is Not and isinstance(holes.mask, KeyLists) and rules and rules[-1].has_edges):
+        return None
+    rest: Mask = reduce(and_, rules)
+    hidden = rest & holes.mask
+    return rest.count(rows, cols) * (math.prod(hidden.lead) // max(math.prod(rest.lead), 1)) - hidden.count(rows, cols)
