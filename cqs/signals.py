@@ -1,19 +1,17 @@
 """Telling what a signal handler raises, such as a time limit, from an error of the code that it interrupts."""
 
-import signal
-from functools import partial
+from inspect import getargvalues
+from itertools import pairwise
 from traceback import walk_tb
-from types import CodeType
+from types import FrameType
 
 __all__ = ["interrupt_behind", "is_interrupt"]
 
-_SIGNALS = tuple(signal.valid_signals())
-
 
 def is_interrupt(error: BaseException) -> bool:
-    """Whether an exception came out of a signal handler that is still installed."""
-    of_handlers = {id(_code_of(handler)) for handler in map(signal.getsignal, _SIGNALS) if callable(handler)}
-    return any(id(frame.f_code) in of_handlers for frame, _ in walk_tb(error.__traceback__))
+    """Whether an exception came out of a signal handler: a function that was given the frame that it interrupted."""
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    return any(x is caller for caller, frame in pairwise(frames) for x in _arguments_of(frame))
 
 
 def interrupt_behind(error: BaseException, earlier: BaseException | None) -> BaseException | None:
@@ -26,8 +24,8 @@ def interrupt_behind(error: BaseException, earlier: BaseException | None) -> Bas
     return None
 
 
-def _code_of(handler: object) -> CodeType | None:
-    """Return the code of a function, a method or a callable object; None if it is written in C."""
-    while isinstance(handler, partial):
-        handler = handler.func
-    return getattr(handler, "__code__", None) or getattr(type(handler).__call__, "__code__", None)
+def _arguments_of(frame: FrameType) -> list[object]:
+    """Return the arguments that a function still has."""
+    names, of_others, _, values = getargvalues(frame)
+    others = values.get(of_others) if of_others else None
+    return [*map(values.get, names), *(others if type(others) is tuple else ())]

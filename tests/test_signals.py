@@ -78,6 +78,21 @@ def test_a_limit_is_no_error_of_the_output_and_leaves_it_free(step: str, ring: A
     assert os.listdir(tmp_path) == ["out.npy"]
 
 
+def test_a_handler_may_remove_itself_and_share_a_decorator(ring: Any) -> None:
+    @np.errstate(all="ignore")
+    def once(number: int, frame: object) -> None:
+        signal.signal(number, signal.SIG_IGN)
+        raise TimeoutError
+
+    signal.signal(signal.SIGUSR1, once)
+    with pytest.raises(FileNotFoundError) as other:
+        np.errstate(all="ignore")(Path("nowhere").read_text)()
+    assert not is_interrupt(other.value)
+    with pytest.raises(TimeoutError) as caught:
+        ring()
+    assert is_interrupt(caught.value)
+
+
 def test_an_earlier_limit_does_not_replace_an_error(ring: Any) -> None:
     try:
         ring()

@@ -87,7 +87,7 @@ class BackwardCandidate(GradientCandidate):
 
     @property
     def relative_work(self) -> float:
-        """Five matrix products, or three without dk and dv, where attention has two."""
+        """Three matrix products, and one each for dk and dv, where attention has two."""
         return 1.5 + self._key_width / max(self.problem.width + self.problem.value_width, 1)
 
     @property
