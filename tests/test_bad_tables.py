@@ -29,5 +29,5 @@ def test_missing_or_sparse_tensors() -> None:
     x = pytest.importorskip("torch").tensor(X)
     with pytest.raises(BackendError, match="give zeros of width 1"):
         cqs.autograd.attention(x, x, None)
-    with pytest.raises(BackendError, match="make it dense first"):
+    with pytest.raises(BackendError, match="convert it to a dense one"):
         cqs.attention(x, x, x.to_sparse())

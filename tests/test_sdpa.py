@@ -63,10 +63,8 @@ def test_keys_of_all_heads_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_batch_that_shares_keys_shares_their_gradients(lead: tuple[int, ...], is_transposed: bool) -> None:
     q, k = numbers(64, 3, 2, 16).transpose(1, 2) if is_transposed else numbers(64, 2, 3, 16), numbers(*lead, 2000, 16)
     bias = numbers(64, 1, 1, 2000).detach()
-    got, due = (
-        ours(q, k, k, bias, memory="16 MiB"),
-        theirs(q, k, k, bias),
-    )  # dk and dv of each entry take 31 MiB or more
+    got = ours(q, k, k, bias, memory="16 MiB")  # dk and dv for each entry would take 31 MiB or more
+    due = theirs(q, k, k, bias)
     torch.testing.assert_close(with_gradients(got, [q, k]), with_gradients(due, [q, k]))
     assert got.stride() == q.stride()
 

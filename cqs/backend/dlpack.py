@@ -165,7 +165,7 @@ def _viewed(name: str, tensor: Array, view: Callable[[Array], Array]) -> Array:
     except _UNREADABLE as error:
         got = f"{type(tensor).__name__} of {tensor.dtype}: {str(error).partition(chr(10))[0]}"
         remedy = "convert it first; inside `torch.vmap`, call `cqs.autograd.attention`"
-        remedy = "make it dense first" if "sparse" in str(getattr(tensor, "layout", "")) else remedy
+        remedy = "convert it to a dense one" if "sparse" in str(getattr(tensor, "layout", "")) else remedy
         raise BackendError.of(name, "be an array whose numbers can be read", got, remedy) from None
 
 
