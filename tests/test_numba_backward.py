@@ -284,6 +284,14 @@ def test_threads_look_often_whether_they_are_to_stop(n_heads: int, monkeypatch: 
     assert len(looks) >= n_heads * 300 * 300 * (5 * 16 + 50) / (1 << 25)
 
 
+def test_many_short_heads_are_computed_in_few_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks = []
+    monkeypatch.setattr(numba, "raise_if_stopped", lambda: looks.append(1))
+    monkeypatch.setattr(numba, "MOST_WORK", 1 << 25)
+    check(drawn(1000, 1000, 1, 13, 16, 16), {"workers": 1, "engine": LocalEngine(1)})
+    assert 1 < len(looks) < 50
+
+
 def test_threads_share_the_sums_of_shares() -> None:
     arrays = drawn(1, 1, 1024, 60_000, 64, 64)
     out, lse = arrays[3], np.full((1, 1024), 20, np.float32)

@@ -261,8 +261,9 @@ class Call:
             tables = self.shared_tables.of(part.blocks)
             first = next(tables)
             is_all = first.ends and len(first.blocks) == len(part.blocks)
-            if is_all and first.n_keys.sum() * len(part.heads) <= most_keys:  # a single step for all heads
-                yield from self._run_steps(part, part.heads[n:], [first], work).tolist()
+            if is_all and (together := most_keys // max(int(first.n_keys.sum()), 1)):  # a step has whole heads
+                for start in range(n, len(part.heads), together):
+                    yield from self._run_steps(part, part.heads[start : start + together], [first], work).tolist()
                 return
             tables = itertools.chain(iter([first]), () if is_all else tables)
             del first  # not to be held beside later tables
