@@ -53,6 +53,11 @@ def test_other_calls_keep_their_few_tasks(options: dict[str, Any]) -> None:
     assert len(planned(**options)) <= 2
 
 
+@pytest.mark.parametrize("n_keys", [S // 4, S // 2 - 1, S])
+def test_keys_are_cut_for_one_gradient_where_they_are_for_both(n_keys: int) -> None:
+    assert min(len(planned(n_keys=n_keys, return_dv=x)) for x in (False, True)) >= 16
+
+
 def test_many_threads_get_smaller_parts_unless_they_would_hold_most_at_once() -> None:
     assert [len(planned(engine=LocalEngine(n))) for n in (8, 32)] == [64, 128]
     assert len(planned(engine=LocalEngine(64))) <= 64

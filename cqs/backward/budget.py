@@ -124,12 +124,12 @@ class BackwardCandidate(GradientCandidate):
         captured tensors get whole gradients in each task.
         """
         p = self.problem
-        width = p.width + p.value_width if self.is_staged else self._key_width
-        of_a_head = p.n_keys * width * DTYPES[p.accumulator_dtype].itemsize
-        n_bytes = prod(p.batch) * p.n_kv_heads * of_a_head
-        if n_bytes < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
+        n_heads, of_a_column = prod(p.batch) * p.n_kv_heads, p.n_keys * DTYPES[p.accumulator_dtype].itemsize
+        of_both = of_a_column * (p.width + p.value_width)  # decides, so that fewer gradients never take more memory
+        if n_heads * of_both < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
             return 1
-        wanted = max(n_bytes // _PART_BYTES, _PARTS_A_THREAD * self.setting.threads)
+        of_a_head = of_both if self.is_staged else of_a_column * self._key_width
+        wanted = max(n_heads * of_a_head // _PART_BYTES, _PARTS_A_THREAD * self.setting.threads)
         n_parts = min(wanted, of_a_head // _HEAD_PART_BYTES, most_key_parts(p))
         return n_parts if n_parts > 1 and 2 * p.most_flops > p.flops_without_mask else 1
 
