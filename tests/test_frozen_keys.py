@@ -120,6 +120,21 @@ def test_keys_or_values_are_trained_beside_wide_others(way: str, trained: int) -
     np.testing.assert_allclose(got, due, atol=1e-5 * abs(due).max())
 
 
+@pytest.mark.parametrize("trained", [0, 1, 2])
+@pytest.mark.parametrize("is_forward", [False, True])
+def test_second_derivatives_leave_out_the_same(is_forward: bool, trained: int) -> None:
+    torch, (D, E) = pytest.importorskip("torch"), ((512, 512), (4, 512), (512, 4))[trained]
+    qkv = [torch.tensor(RNG.random((1, n, width))) for n, width in ((4, D), (8192, D), (8192, E))]  # 32 MiB are frozen
+
+    def product(attend: Any) -> Any:
+        gradient = torch.func.grad(lambda x: attend(*qkv[:trained], x, *qkv[trained + 1 :]).square().sum())
+        x = qkv[trained]
+        return torch.func.jvp(gradient, (x,), (x,))[1] if is_forward else torch.func.vjp(gradient, x)[1](x)
+
+    due = product(lambda q, k, v: (q @ k.mT / D**0.5).softmax(-1) @ v)
+    torch.testing.assert_close(product(partial(cqs.autograd.attention, memory=30 * MIB)), due)
+
+
 @pytest.mark.parametrize("asked", [(0,), (1,), (2,), (3,), (0, 3)])
 def test_second_derivatives_by_all_of_gradients_by_some(asked: tuple[int, ...]) -> None:
     torch = pytest.importorskip("torch")

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import cqs
+from cqs.backward.gradients import Wanted
 from cqs.engines import LocalEngine
 from cqs.errors import BudgetError
 from cqs.masks import Causal
@@ -82,12 +83,12 @@ def measured(run: Any, memory: Any) -> Any:
 
 
 @settings(max_examples=settings().max_examples // 2)
-@given(x=points())
+@given(x=points(), wanted=st.builds(Wanted, st.booleans(), st.booleans()))
 @pytest.mark.lengthy
-def test_no_more_is_held_than_projected(x: Point) -> None:
+def test_no_more_is_held_than_projected(x: Point, wanted: Wanted) -> None:
     has_numbers = hasattr(numbers_of(x.bias), "shape")
     dot = Direction(x.q, None, x.v, x.sink_logits, numbers_of(x.bias) if has_numbers else None)
-    asks = {"asks_sinks": x.sink_logits is not None, "asks_bias": has_numbers}
+    asks = {"asks_sinks": x.sink_logits is not None, "asks_bias": has_numbers, "wanted": wanted}
     try:
         known = measured(partial(output_tangents, x, dot), x.memory)
         measured(partial(gradient_tangents, x, dot, known, known.out, x.lse, **asks), x.memory)

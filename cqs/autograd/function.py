@@ -25,6 +25,7 @@ from cqs.autograd.passes import (
     rest_of,
 )
 from cqs.backend.arrays import is_tensor
+from cqs.backward.gradients import Wanted
 from cqs.broadcasting import unexpanded
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import hidden_from_checkpoints
@@ -297,7 +298,7 @@ class Curvature(MappableFunction):
         _check_unchanged(options, x)
         return gradient_tangents(
             (x.q, x.k, x.v, lse), direction, known, d.dout, d.dlse, *options.of_pass(x),
-            asks_sinks=options.asks_sinks, asks_bias=options.asks_bias,
+            asks_sinks=options.asks_sinks, asks_bias=options.asks_bias, wanted=Wanted(options.asks_dk, options.asks_dv),
         )  # fmt: skip
 
     @staticmethod

@@ -163,7 +163,7 @@ def gradient_tangents(
     dlse: Array | None,
     changing: Changing,
     options: dict[str, Any],
-    **asks: bool,
+    **asks: Any,
 ) -> tuple[Array | None, ...]:
     """Do what `cqs.tangents.gradient_tangents` does. `saved` are q, k, v and the log-sum-exp."""
     with hidden_from_checkpoints():

@@ -37,7 +37,7 @@ class TangentCandidate(GradientCandidate):
         result, beside = self._bias_numbers(call, sizes)
         result += sizes.query_rows * call.n_heads * self.kind.width(p)
         if self.kind.is_of_gradients:
-            result += sizes.key_tokens * call.batch * call.kv_heads * (p.width + p.value_width)
+            result += sizes.key_tokens * call.batch * call.kv_heads * sum(self.wanted.widths(p))
         return self.whole_bytes + self._bytes_of_run(sizes, result * a, 0, self._scratch_bytes(call) + beside * a)
 
     @property

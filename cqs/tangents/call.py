@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from cqs.backend.arrays import namespace_of, plain_arithmetic, row_dots
 from cqs.backward import BiasShape, GradientAdder, GradientResult, sink_logits_backward
 from cqs.backward.candidate import plan_gradients
+from cqs.backward.gradients import BOTH, Wanted
 from cqs.backward.source import defined_dlse
 from cqs.engines import Engine, as_engine, concurrency
 from cqs.in_order import InOrder
@@ -122,7 +123,7 @@ def output_tangents(x: Point, dot: Direction) -> OutputTangents:
 
 def gradient_tangents(
     x: Point, dot: Direction, known: OutputTangents, dout: Array, dlse: Array | None, *, asks_sinks: bool,
-    asks_bias: bool,
+    asks_bias: bool, wanted: Wanted = BOTH,
 ) -> Direction:  # fmt: skip
     """Return the derivatives of the gradients along a direction: the product of a Hessian with that direction.
 
@@ -138,13 +139,15 @@ def gradient_tangents(
         Gradients of output and log-sum-exp, as for `cqs.attention_backward`. They count as constants.
     asks_sinks, asks_bias : bool
         Whether to return the derivatives of the gradients of sink logits and of the bias. Otherwise they are None.
+    wanted : Wanted
+        The same for keys and values.
 
     Raises
     ------
     BudgetError
         If `x.memory` is too small.
     """
-    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(OF_GRADIENTS, x, dot, asks_bias=asks_bias)
+    xp, (plan, worker, run) = namespace_of(q=x.q), _prepared(OF_GRADIENTS, x, dot, asks_bias=asks_bias, wanted=wanted)
     of_sinks = None
     with plain_arithmetic():
         delta, delta_dot = (_deltas(dout, y) for y in (known.out, known.out_dot))
@@ -156,10 +159,10 @@ def gradient_tangents(
             of_sinks = sink_logits_backward(nothing, nothing, x.lse, x.sink_logits, -moved)
     numbers = {"total": known.total, "lse_dot": known.lse_dot, "delta": delta, "delta_dot": delta_dot}
     more = {"dout": ArrayInput(dout)} | {name: ArrayInput(y[..., None]) for name, y in numbers.items()}
-    adder = GradientAdder(plan, x.q, x.bias if asks_bias else None)
+    adder = GradientAdder(plan, x.q, x.bias if asks_bias else None, wanted=wanted)
     run(plan, replace(worker, of_rows={**worker.of_rows, **more}), adder.add)
     dq, dk, dv, *of_bias = adder.result()
-    return Direction(dq, dk, dv, of_sinks, of_bias[0] if of_bias else None)
+    return Direction(dq, dk if wanted.dk else None, dv if wanted.dv else None, of_sinks, of_bias[0] if of_bias else None)
 
 
 def _deltas(dout: Array, out: Array) -> Array:
@@ -174,7 +177,7 @@ def _of_heads(numbers: Array | None, lse: Array) -> Array | float:
 
 
 def _prepared(
-    kind: Pass, x: Point, dot: Direction, *, asks_bias: bool = False
+    kind: Pass, x: Point, dot: Direction, *, asks_bias: bool = False, wanted: Wanted = BOTH
 ) -> tuple[Plan, TangentWorker, Callable[..., None]]:
     """Return the plan of a pass, a worker that has what both passes read, and the function that runs its tasks."""
     xp, source, engine = namespace_of(q=x.q), ArraySource(x.q, x.k, x.v), as_engine(x.engine, x.q)
@@ -184,12 +187,12 @@ def _prepared(
     shape = BiasShape.of(x.bias, problem) if asks_bias else None
     setting = Setting(kernel="blockwise", changes_scores=scores is not None, **concurrency(engine, x.q))
     scheduler = Scheduler(x.workers, x.strategy, x.memory, setting)
-    make = partial(TangentCandidate, kind=kind)
+    make = partial(TangentCandidate, kind=kind, wanted=wanted)
     plan = plan_gradients(make, problem, scheduler, {"q": source.q, "k": source.k, "v": source.v}, shape)
     zero = xp.zeros((), dtype=x.q.dtype, device=x.q.device)
     dots = (xp.broadcast_to(zero, y.shape) if d is None else d for y, d in zip((x.q, x.k, x.v), dot[:3], strict=True))
     worker = TangentWorker(
         kind, problem, source, ArraySource(*dots), {"lse": ArrayInput(x.lse[..., None])}, scores,
-        Scores.of(problem, x.q, bias=bias_dot), plan.grain, shape,
+        Scores.of(problem, x.q, bias=bias_dot), plan.grain, shape, wanted,
     )  # fmt: skip
     return plan, worker, engine.run

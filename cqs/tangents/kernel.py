@@ -137,9 +137,11 @@ def add_gradient_tangents(head: Head, dq: Array, gradients: Sequence[KeyChunk], 
             dscores *= block.slopes
         block.hide(weights_dot, dscores, dscores_dot)
         dq[..., block.window, :] += head.scale * block.by_query((dscores_dot, keys.k), (dscores, keys_dot.k))
-        dk = head.scale * block.by_key((dscores_dot, rows.q), (dscores, rows.q_dot))
-        add_at(dk, block.places, [chunk.k for chunk in gradients])
-        add_at(block.by_key((weights_dot, rows.dout)), block.places, [chunk.v for chunk in gradients])
+        if gradients[0].k.shape[-1]:
+            dk = head.scale * block.by_key((dscores_dot, rows.q), (dscores, rows.q_dot))
+            add_at(dk, block.places, [chunk.k for chunk in gradients])
+        if gradients[0].v.shape[-1]:
+            add_at(block.by_key((weights_dot, rows.dout)), block.places, [chunk.v for chunk in gradients])
 
 
 @dataclass(frozen=True, slots=True)

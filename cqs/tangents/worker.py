@@ -6,6 +6,7 @@ from typing import Self
 from cqs.backend.arrays import concat_rows, namespace_of, plain_arithmetic
 from cqs.backend.workspace import Workspace
 from cqs.backward import BiasShape, GradientResult
+from cqs.backward.gradients import BOTH, Wanted
 from cqs.backward.heads import keys_of_head
 from cqs.backward.stacks import for_each_stack
 from cqs.backward.task_sums import TaskSums
@@ -44,7 +45,7 @@ class TangentWorker:
         The fields of `Rows` that the pass needs beside the queries and their tangents, by name.
     scores, scores_dot : Scores, optional
         Changes of scores, without a `score_mod`, and the tangent of their bias.
-    grain, bias, only
+    grain, bias, wanted, only
         See `cqs.backward.GradientWorker`.
     """
 
@@ -57,6 +58,7 @@ class TangentWorker:
     scores_dot: Scores | None
     grain: Grain
     bias: BiasShape | None = None
+    wanted: Wanted = BOTH
     only: Task | None = None
     emit: Emit = None  # which engines ask for; tangents have no events
 
@@ -69,7 +71,7 @@ class TangentWorker:
         with plain_arithmetic():
             groups = task.key_groups if self.kind.is_of_gradients else ()
             keys = {group: self.source.keys(group, task.heads) for group in groups}
-            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype)
+            sums = TaskSums(task, keys, self.bias, self.problem.accumulator_dtype, self.wanted)
             for bundle in task.bundles:
                 self._add(task, bundle, sums, threads)
         return GradientResult(task, tuple(sums.queries), tuple(sums.keys.values()), bias=tuple(sums.bias))
