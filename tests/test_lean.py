@@ -228,5 +228,6 @@ def test_a_layer_copies_a_small_output_and_refuses_a_huge_one_before_it_is_alloc
 
     q = torch.ones(1, 1024, 2, 8).transpose(1, 2)
     assert [is_better_by_tokens(q, q, n * q.nbytes) for n in (3, 4)] == [True, False]
+    assert [is_better_by_tokens(q.expand(n, -1, -1, -1), q[..., :9, :], None) for n in (4096, 4097)] == [False, True]
     with pytest.raises(BudgetError, match="leave `workers` out"):
         cqs.autograd.scaled_dot_product_attention(*[q.expand(1 << 30, -1, -1, -1)] * 3, memory="1 GiB", workers=7)

@@ -13,6 +13,7 @@ from cqs.units import parse_bytes
 __all__ = ["OUTPUTS_HELD", "is_better_by_tokens", "write_by_tokens"]
 
 OUTPUTS_HELD = 4  # at most, while the copy is made: both layouts, and the log-sum-exps with their rounding errors
+_MOST_COPIED = 256 << 20  # bytes, beyond which memory matters more than time
 _KEYS_A_THREAD = 256  # from which a row takes much longer to compute on all threads than to copy on one
 
 
@@ -30,7 +31,8 @@ def is_better_by_tokens(q: Array, v: Array, memory: int | str | None) -> bool:
         return bool(min(q.shape[1:3]) > 1)  # else both layouts are the same
     if n_bytes <= SMALL_BYTES:
         return False
-    return bool(q.dtype in (torch.float16, torch.bfloat16) or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads())
+    is_narrow = q.dtype in (torch.float16, torch.bfloat16)
+    return bool(is_narrow or n_bytes > _MOST_COPIED or v.shape[-2] >= _KEYS_A_THREAD * torch.get_num_threads())
 
 
 def write_by_tokens(
