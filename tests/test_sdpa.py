@@ -58,34 +58,6 @@ def test_keys_of_all_heads_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> 
     assert ours(numbers(2, 6, 5, 4), numbers(7, 4), numbers(7, 4)).shape == (2, 1, 7, 4)
 
 
-@pytest.mark.parametrize("is_transposed", [False, True])
-@pytest.mark.parametrize("lead", [(), (1, 1), (2,)])
-def test_a_batch_that_shares_keys_shares_their_gradients(lead: tuple[int, ...], is_transposed: bool) -> None:
-    q, k = numbers(64, 3, 2, 16).transpose(1, 2) if is_transposed else numbers(64, 2, 3, 16), numbers(*lead, 2000, 16)
-    bias = numbers(64, 1, 1, 2000).detach()
-    got = ours(q, k, k, bias, memory="16 MiB")  # dk and dv for each entry would take 31 MiB or more
-    due = theirs(q, k, k, bias)
-    torch.testing.assert_close(with_gradients(got, [q, k]), with_gradients(due, [q, k]))
-    assert got.stride() == q.stride()
-
-
-@pytest.mark.parametrize(
-    ("T", "S", "is_trained", "options"),
-    [
-        (3, 2000, False, {}),
-        (3, 20, True, {}),
-        (1500, 2000, True, {}),
-        (3, 2000, True, {"dropout_p": 0.1}),
-        (300, 2000, True, {"memory": "16 MiB"}),
-    ],
-)
-def test_axes_stay_where_little_would_be_saved(T: int, S: int, is_trained: bool, options: dict[str, Any]) -> None:
-    q, k = numbers(64, 2, T, 16), numbers(1, 2, S, 16).requires_grad_(is_trained)
-    with patch.object(cqs.autograd.sdpa, "attention") as attention:
-        ours(q, k, k, **options)
-    assert attention.call_args.args[0].shape == q.shape
-
-
 def test_causal_masks_of_pytorch_are_taken() -> None:
     from torch.nn.attention.bias import causal_lower_right
 

@@ -80,10 +80,12 @@ def scaled_dot_product_attention(
     of a boolean mask.
 
     If trained keys and values have length 1 along a batch axis, its entries share their gradients, where that saves
-    much memory and `memory` has room for a copy of the output. Not so with dropout or grouped heads, nor in a graph.
+    much memory and `memory` has room for a copy of the output. Not so after `expand`, with dropout or grouped heads,
+    nor in a graph.
 
-    If `query` is a transposed `(B, T, H, D)`, so is the output. It is copied for that if this is faster, as with few
-    keys, and `memory` has room. The copy is made beyond `memory` on a GPU, in a graph, under `vmap`, and with dropout.
+    If `query` is a transposed `(B, T, H, D)`, so is the output. Up to 256 MiB, it is copied for that if this is faster,
+    as with few keys, and `memory` has room. On a GPU, in a graph, under `vmap` and with dropout, it is always copied,
+    beyond `memory`.
 
     If `expand` has repeated one head of keys and values, all query heads read it together. That may change the last
     bits, and does not apply under `memory`, with gradients, or in a graph.
@@ -103,9 +105,11 @@ def scaled_dot_product_attention(
     hiding = _hiding(attn_mask, is_causal, (*q.shape[:-1], k.shape[-2]))
     if q.requires_grad or k.requires_grad or v.requires_grad:
         hiding["mask"] = _kept(hiding["mask"])
-    attend = attention_by_tokens if by_tokens else attention
+    attend: Callable[..., Array] = attention_by_tokens if by_tokens else attention
     if (axis := _axis_to_swap(q, key, value, dropout_p, memory)) is not None:
         attend, k, v = partial(_with_axis_as_heads, axis, by_tokens), key, value
+    elif q.ndim == 3 and not is_in_graph(q) and len(q) == 0:
+        attend = _with_empty_batch
     out = attend(
         q, k, v, **hiding, scale=scale, dropout_p=dropout_p, workers=workers, memory=memory, engine=engine,
         strategy=strategy, backend=backend,
@@ -186,6 +190,16 @@ def _with_axis_as_heads(
     qkv = _broadcast(swapped(q), swapped(key), swapped(value), enable_gqa=False)
     out = swapped(attention(*qkv, mask=swapped(mask), bias=swapped(bias), **options))
     return out if by_tokens else out.contiguous()  # which the caller makes of the first
+
+
+def _with_empty_batch(q: Array, k: Array, v: Array, *, mask: Any, bias: Any = None, **options: Any) -> Array:
+    """Compute tensors `(0, T, D)` as a batch of single heads. `attention` would refuse them for having no heads."""
+
+    def with_head(x: Any) -> Any:
+        return x if x is None or is_causal_bias(x) else x.unsqueeze(-3)
+
+    qkv = _broadcast(with_head(q), with_head(k), with_head(v), enable_gqa=False)
+    return attention(*qkv, mask=with_head(mask), bias=with_head(bias), **options).squeeze(-3)
 
 
 def _hiding(attn_mask: Array | None, is_causal: bool, shape: tuple[int, ...]) -> dict[str, Any]:
