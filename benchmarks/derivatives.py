@@ -1,11 +1,11 @@
-"""Forward mode and second derivatives: time and memory, compared with PyTorch.
+"""Forward mode, second derivatives and per-sample gradients: time and memory, compared with PyTorch.
 
     python benchmarks/derivatives.py    # a table, and benchmarks/results/derivatives-<CPU>-<BLAS kernel>.json
 
-Of PyTorch's kernels, only `SDPBackend.MATH` has these derivatives. "jvp" is the output and its tangent. "penalty" is
-the output, its gradients, and the gradients of their squared norm. Inputs are float32, with 4 heads of width 64. Each
-run is a new process, which warms up with 256 tokens. The fastest of three calls counts, and memory is the growth of the
-resident set during them.
+Of PyTorch's kernels, only `SDPBackend.MATH` has the first two. "jvp" is the output and its tangent. "penalty" is
+the output, its gradients, and the gradients of their squared norm. "samples" is the gradients of each text of 32
+tokens, by `torch.vmap`. Inputs are float32, with 4 heads of width 64. Each run is a new process, which warms up with
+256 tokens. The fastest of three calls counts, and memory is the growth of the resident set during them.
 """
 
 import multiprocessing
@@ -38,11 +38,17 @@ def penalty(attend: Callable[..., torch.Tensor], inputs: tuple[torch.Tensor, ...
     sum(x.square().sum() for x in gradients).backward()
 
 
+def samples(attend: Callable[..., torch.Tensor], inputs: tuple[torch.Tensor, ...]) -> None:
+    """Compute the gradients of each text."""
+    texts = (x.unflatten(2, (-1, 32)) for x in inputs)
+    torch.vmap(torch.func.grad(lambda *x: attend(*x).square().sum(), (0, 1, 2)), in_dims=2)(*texts)
+
+
 def main() -> None:
     """Run the benchmark and report."""
     machine, rows = describe_machine(), []
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
-        for case, n, by in product((jvp, penalty), LENGTHS, CONTESTANTS):
+        for case, n, by in product((jvp, penalty, samples), LENGTHS, CONTESTANTS):
             rows.append({"case": case.__name__, "tokens": n, "by": by, **pool.submit(measured, case, n, by).result()})
             print(rows[-1], flush=True)
     save("derivatives", machine, rows=rows)

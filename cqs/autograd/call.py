@@ -132,8 +132,8 @@ def attention(
     Notes
     -----
     Gradients are computed by `cqs.attention_backward`; see there for their cost. Without a `score_mod`, forward mode,
-    second derivatives and the transforms of `torch.func` work too, in O(T) memory; `vmap` makes one call for each
-    entry. Forward mode cannot be applied twice. `torch.compile` and `torch.export` get an operator, which has only
+    second derivatives and the transforms of `torch.func` work too, in O(T) memory; `vmap` computes small entries
+    together. Forward mode cannot be applied twice. `torch.compile` and `torch.export` get an operator, which has only
     gradients, except with CuPy, an `engine`, a `score_mod`, or a mask of NumPy arrays or functions.
 
     Dropout is attention under a random mask, `cqs.masks.Random`. It takes a second pass, forward and backward, for the
@@ -169,6 +169,7 @@ def _attention(
     from cqs.autograd.captured import Constants, prepared  # these need PyTorch
     from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
+    from cqs.autograd.mapping import for_batching
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)
@@ -197,8 +198,12 @@ def _attention(
     if has_graph and isinstance(mask, Mask):  # PyTorch itself watches a tensor
         mask = unchanging(mask)
     of_mask = Constants() if has_graph and parts_of_caller(mask) else None
-    options = Options(keywords, isinstance(bias, Relative), uses, of_mask=of_mask, by_tokens=by_tokens)
-    inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), mask, seed)
+    given: dict[str, Any] = {"sink_logits": sink_logits, "bias": numbers_of(bias), "mask": mask}
+    n, is_relative = 1, isinstance(bias, Relative)
+    if memory is None and is_transformed_by_torch() and not is_traced_by_torch():  # a budget is for each entry
+        n, given = for_batching(problem, is_relative, **given)
+    options = Options(keywords, is_relative, uses, of_mask=of_mask, by_tokens=by_tokens, n_together=n)
+    inputs = Inputs(q, k, v, **given, seed=seed)
     out, lse = with_dropout(options, inputs, float(dropout_p)) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 

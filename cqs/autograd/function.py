@@ -9,11 +9,12 @@ Three products serve all first and second derivatives. With the Jacobian J of at
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Any, NamedTuple, Never, Self, cast
+from typing import Any, NamedTuple, Never, Self
 
 import torch
 
 from cqs.autograd.captured import Constants, Uses
+from cqs.autograd.mapping import BatchingFunction, Results
 from cqs.autograd.passes import (
     Changing,
     Dropout,
@@ -34,9 +35,7 @@ from cqs.scores.score_mod import leaves_of
 from cqs.tangents import Direction, OutputTangents
 from cqs.types import Array
 
-__all__ = ["Inputs", "MappableFunction", "Options", "attend", "rounding_errors"]
-
-Results = tuple[Array | None, ...]
+__all__ = ["Inputs", "Options", "attend", "rounding_errors"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -61,6 +60,8 @@ class Options:
         Whether a pass for gradients computes those of the keys, of the values, of the sink logits, and of the bias.
     by_tokens : bool
         Whether the output has the layout of `cqs.autograd.layout`.
+    n_together : int
+        Most entries of `torch.vmap` that share a call; see `cqs.autograd.mapping`.
     """
 
     keywords: dict[str, Any]
@@ -74,6 +75,7 @@ class Options:
     asks_sinks: bool = False
     asks_bias: bool = False
     by_tokens: bool = False
+    n_together: int = 1
 
     def asking(self, asked: "Inputs | Direction") -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
@@ -134,35 +136,7 @@ def rounding_errors(options: Options, inputs: Inputs, lse: Array) -> Array:
         return RoundingErrors.of(options, *(x.detach() if is_tensor(x) else x for x in arguments))[0]
 
 
-class MappableFunction(torch.autograd.Function):
-    """A function that saves nothing, and is applied to one entry after the other under `torch.vmap`."""
-
-    @staticmethod
-    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Results) -> None:
-        """Save nothing."""
-
-    @classmethod
-    def of(cls, *arguments: Any) -> tuple[Any, ...]:
-        """Apply the function."""
-        results: tuple[Any, ...] = cast(Any, cls).apply(*arguments)
-        return results
-
-    @classmethod
-    def vmap(cls, info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Results, int]:
-        """Apply the function to each entry along the mapped axes of its tensors, and stack the results.
-
-        One more batch axis would save calls, but change which entry a mask such as `KeyLengths` refers to.
-        """
-        apply, pairs = cls.of, list(zip(arguments, axes, strict=True))
-        if info.batch_size == 0:  # one entry of zeros shows the shapes
-            zeros = (x.sum(axis, dtype=x.dtype) if isinstance(axis, int) else x for x, axis in pairs)
-            return tuple(None if x is None else x[None][:0] for x in apply(*zeros)), 0
-        entries = (x.unbind(axis) if isinstance(axis, int) else [x] * info.batch_size for x, axis in pairs)
-        results = zip(*map(apply, *entries), strict=True)
-        return tuple(None if of_all[0] is None else torch.stack(of_all) for of_all in results), 0
-
-
-class Attention(MappableFunction):
+class Attention(BatchingFunction):
     """Attention with its own derivatives."""
 
     @staticmethod
@@ -208,7 +182,7 @@ class Attention(MappableFunction):
         return known.out_dot.to(x.q.dtype), known.lse_dot, None
 
 
-class Gradients(MappableFunction):
+class Gradients(BatchingFunction):
     """The backward pass of `Attention`."""
 
     @staticmethod
@@ -251,7 +225,7 @@ class Gradients(MappableFunction):
             return tuple(None if terms[0] is None else sum(terms) for terms in zip(*parts, strict=True))
 
 
-class Tangents(MappableFunction):
+class Tangents(BatchingFunction):
     """The forward mode of `Attention`."""
 
     @staticmethod
@@ -288,7 +262,7 @@ class Tangents(MappableFunction):
         raise BackendError.of("q", rule, got, "take one of them in reverse mode, as `torch.func.hessian` does")
 
 
-class Curvature(MappableFunction):
+class Curvature(BatchingFunction):
     """The product of a Hessian with a direction, which raises an error if it is differentiated itself."""
 
     @staticmethod
@@ -311,7 +285,7 @@ class Curvature(MappableFunction):
     jvp = backward
 
 
-class RoundingErrors(MappableFunction):
+class RoundingErrors(BatchingFunction):
     """The rounding errors of log-sum-exps that `Attention` returned."""
 
     @staticmethod

@@ -14,7 +14,8 @@ import torch
 from torch.fx.experimental.symbolic_shapes import guard_scalar
 
 from cqs.autograd.dropout import by_two_calls
-from cqs.autograd.function import Inputs, MappableFunction
+from cqs.autograd.function import Inputs
+from cqs.autograd.mapping import MappableFunction
 from cqs.autograd.mask_operands import as_operands, from_operands, n_tensors
 from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
 from cqs.backend.arrays import may_have_derivative

@@ -162,7 +162,9 @@ def gradient_tangents(
     adder = GradientAdder(plan, x.q, x.bias if asks_bias else None, wanted=wanted)
     run(plan, replace(worker, of_rows={**worker.of_rows, **more}), adder.add)
     dq, dk, dv, *of_bias = adder.result()
-    return Direction(dq, dk if wanted.dk else None, dv if wanted.dv else None, of_sinks, of_bias[0] if of_bias else None)
+    return Direction(
+        dq, dk if wanted.dk else None, dv if wanted.dv else None, of_sinks, of_bias[0] if of_bias else None
+    )
 
 
 def _deltas(dout: Array, out: Array) -> Array:
