@@ -68,8 +68,8 @@ def test_a_complement_is_counted_like_its_array(lead: tuple[int, ...], rule: str
     lists = drawn(*lead, T, 9, n_keys=40)
     mask, array = (RULES[rule](~x & Causal(3)).bind((2,), 3, T, S) for x in (KeyLists(lists), as_array(lists)))
     assert mask.count(rows, cols) == array.count(rows, cols)
-    padded = (x & KeyLengths([9, 30]) for x in (mask, array))
-    assert len({x.bind((2,), 3, T, S).count(rows, cols) for x in padded}) == 1
+    for other in KeyLengths([9, 30]), ~KeyLists(lists // 2):
+        assert len({(x & other).bind((2,), 3, T, S).count(rows, cols) for x in (mask, array)}) == 1
 
 
 def test_many_lists_reach_little_beside_their_keys() -> None:
