@@ -41,8 +41,8 @@ def test_axes_stay_where_little_would_be_saved(T: int, S: int, is_trained: bool,
 def test_shared_keys_with_masks_and_grouped_heads(kind: str) -> None:
     from torch.nn.attention.bias import causal_lower_right
 
-    q, k = numbers(32, 4, 3, 16), numbers(1, 2 if kind == "grouped" else 4, 2000, 16)
-    mask = causal_lower_right(3, 2000) if kind == "causal" else numbers(32, 1, 3, 2000) > 0
+    q, k = numbers(32, 4, 3, 16), numbers(1, 2 if kind == "grouped" else 4, 3000, 16)
+    mask = causal_lower_right(3, 3000) if kind == "causal" else numbers(32, 1, 3, 3000) > 0
     got, due = (f(q, k, k, mask, enable_gqa=kind == "grouped") for f in (ours, theirs))
     torch.testing.assert_close(with_gradients(got, [q, k]), with_gradients(due, [q, k]))
 

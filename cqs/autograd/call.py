@@ -200,7 +200,7 @@ def _attention(
     of_mask = Constants() if has_graph and parts_of_caller(mask) else None
     given: dict[str, Any] = {"sink_logits": sink_logits, "bias": numbers_of(bias), "mask": mask}
     n, is_relative = 1, isinstance(bias, Relative)
-    if memory is None and is_transformed_by_torch() and not is_traced_by_torch():  # a budget is for each entry
+    if memory is None and is_transformed_by_torch():  # a budget is for each entry
         n, given = for_batching(problem, is_relative, **given)
     options = Options(keywords, is_relative, uses, of_mask=of_mask, by_tokens=by_tokens, n_together=n)
     inputs = Inputs(q, k, v, **given, seed=seed)
