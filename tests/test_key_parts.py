@@ -58,6 +58,12 @@ def test_keys_are_cut_for_one_gradient_where_they_are_for_both(n_keys: int) -> N
     assert min(len(planned(n_keys=n_keys, return_dv=x)) for x in (False, True)) >= 16
 
 
+def test_threads_do_not_hold_more_sums_for_one_gradient_than_for_both() -> None:
+    pytest.importorskip("numba")
+    both, one = (planned(n_queries=2048, n_keys=140_000, return_dv=x) for x in (True, False))
+    assert min(len(both), len(one)) > 1
+
+
 def test_many_threads_get_smaller_parts_unless_they_would_hold_most_at_once() -> None:
     assert [len(planned(engine=LocalEngine(n))) for n in (8, 32)] == [64, 128]
     assert len(planned(engine=LocalEngine(64))) <= 64

@@ -109,10 +109,16 @@ class BackwardCandidate(GradientCandidate):
         return self._head_parts * min(Sharing.of(call, mask).threads, most)
 
     @property
+    def _of_both(self) -> int:
+        """Bytes of dk and dv of a head. They decide about cuts even for one alone, or that could take more memory."""
+        p = self.problem
+        return p.n_keys * (p.width + p.value_width) * DTYPES[p.accumulator_dtype].itemsize
+
+    @property
     def is_lean_alone(self) -> bool:
         """Whether the sums of a single task become the gradients, and those of its threads are small."""
         p, threads = self.problem, self.setting.threads
-        n_bytes = threads * p.n_keys * self._key_width * DTYPES[p.accumulator_dtype].itemsize
+        n_bytes = threads * self._of_both * any(self.wanted)
         are_many = self._is_compiled and threads >= prod(p.batch) * p.n_kv_heads and n_bytes > _SMALL_SUMS
         return self.setting.output == "new" and not (self.is_staged or are_many)
 
@@ -123,12 +129,10 @@ class BackwardCandidate(GradientCandidate):
         Keys are not cut for a sparse mask, which would be analysed again for each part, nor for a `score_mod`, whose
         captured tensors get whole gradients in each task.
         """
-        p = self.problem
-        n_heads, of_a_column = prod(p.batch) * p.n_kv_heads, p.n_keys * DTYPES[p.accumulator_dtype].itemsize
-        of_both = of_a_column * (p.width + p.value_width)  # decides, so that fewer gradients never take more memory
-        if n_heads * of_both < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
+        p, n_heads = self.problem, prod(self.problem.batch) * self.problem.n_kv_heads
+        if n_heads * self._of_both < _LEAST_CUT_BYTES or self.setting.differentiates_scores:
             return 1
-        of_a_head = of_both if self.is_staged else of_a_column * self._key_width
+        of_a_head = self._of_both if self.is_staged else self._of_both * self._key_width // (p.width + p.value_width)
         wanted = max(n_heads * of_a_head // _PART_BYTES, _PARTS_A_THREAD * self.setting.threads)
         n_parts = min(wanted, of_a_head // _HEAD_PART_BYTES, most_key_parts(p))
         return n_parts if n_parts > 1 and 2 * p.most_flops > p.flops_without_mask else 1
