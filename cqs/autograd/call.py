@@ -169,7 +169,7 @@ def _attention(
     from cqs.autograd.captured import Constants, prepared  # these need PyTorch
     from cqs.autograd.dropout import with_dropout
     from cqs.autograd.function import Inputs, Options, attend
-    from cqs.autograd.mapping import for_batching
+    from cqs.autograd.mapping import batchable
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)
@@ -198,12 +198,10 @@ def _attention(
     if has_graph and isinstance(mask, Mask):  # PyTorch itself watches a tensor
         mask = unchanging(mask)
     of_mask = Constants() if has_graph and parts_of_caller(mask) else None
-    given: dict[str, Any] = {"sink_logits": sink_logits, "bias": numbers_of(bias), "mask": mask}
-    n, is_relative = 1, isinstance(bias, Relative)
-    if memory is None and is_transformed_by_torch():  # a budget is for each entry
-        n, given = for_batching(problem, is_relative, **given)
-    options = Options(keywords, is_relative, uses, of_mask=of_mask, by_tokens=by_tokens, n_together=n)
-    inputs = Inputs(q, k, v, **given, seed=seed)
+    options = Options(keywords, isinstance(bias, Relative), uses, of_mask=of_mask, by_tokens=by_tokens)
+    inputs = Inputs(q, k, v, sink_logits, numbers_of(bias), mask, seed)
+    if memory is None and is_transformed_by_torch():  # a budget is for each entry of `vmap`
+        options, inputs = batchable(options, inputs, problem)
     out, lse = with_dropout(options, inputs, float(dropout_p)) if dropout_p > 0 else attend(options, inputs)
     return (out.to(q.dtype), lse) if return_lse else out.to(q.dtype)
 

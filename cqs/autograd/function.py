@@ -60,8 +60,9 @@ class Options:
         Whether a pass for gradients computes those of the keys, of the values, of the sink logits, and of the bias.
     by_tokens : bool
         Whether the output has the layout of `cqs.autograd.layout`.
-    n_together : int
-        Most entries of `torch.vmap` that share a call; see `cqs.autograd.mapping`.
+    n_together, n_mapped : int
+        Most entries of `torch.vmap` that may share a call, and the batch axes that it has added; see
+        `cqs.autograd.mapping`.
     """
 
     keywords: dict[str, Any]
@@ -76,6 +77,7 @@ class Options:
     asks_bias: bool = False
     by_tokens: bool = False
     n_together: int = 1
+    n_mapped: int = 0
 
     def asking(self, asked: "Inputs | Direction") -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
@@ -85,7 +87,7 @@ class Options:
     def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
         arguments = Changing(x.mask, x.sink_logits, x.bias, self.is_relative), self.keywords
-        return arguments if self.dropout is None else self.dropout.applied(int(x.seed), x.q, x.k, *arguments)
+        return arguments if self.dropout is None else self.dropout.applied(x.seed, x.q, x.k, *arguments, self.n_mapped)
 
 
 class Inputs(NamedTuple):

@@ -3,10 +3,11 @@
 Each call costs some milliseconds of Python. So small entries are computed together, along one more batch axis.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from math import prod
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -15,10 +16,14 @@ from cqs.broadcasting import broadcasts
 from cqs.masks import Mask
 from cqs.masks.algebra import is_straight
 from cqs.problem import AttentionProblem
-from cqs.schedule.lean import SMALL_BYTES
 from cqs.types import Array
 
-__all__ = ["BatchingFunction", "MappableFunction", "Results", "for_batching"]
+if TYPE_CHECKING:
+    from cqs.autograd.function import Inputs, Options
+
+__all__ = ["BatchingFunction", "MappableFunction", "Results", "batchable"]
+
+_BATCH_BYTES = 16 << 20  # of the inputs and outputs of entries that share a call
 
 Results = tuple[Array | None, ...]
 
@@ -48,58 +53,55 @@ class MappableFunction(torch.autograd.Function):
 
 
 class BatchingFunction(MappableFunction):
-    """A function of `Options`, of tensors with all batch axes, and last of a seed. `torch.vmap` adds a batch axis.
-
-    Dropout depends on the place of an entry in its batch. So all passes must make the same batches, and they do: these
-    follow from the options, and from whether the seed is mapped.
-    """
+    """A function of `Options`, and of tensors with all batch axes. `torch.vmap` gives these one more."""
 
     @classmethod
     def vmap(cls, info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Results, int]:
         """Apply the function to as many entries at a time as its options allow."""
-        (options, *others, seed), (_, *of_others, of_seed) = arguments, axes
-        n, size = info.batch_size, min(options.n_together, info.batch_size)
-        if size < 2 or (options.dropout is not None and of_seed is None):  # then all entries drop the same weights
+        (options, *others), n = arguments, info.batch_size
+        if (size := min(options.n_together, n)) < 2:
             return super().vmap(info, axes, *arguments)
-        options = replace(options, n_together=options.n_together // size, by_tokens=False)  # an outer `vmap` may go on
-        starts = range(0, n, size)
-        parts = (
-            _with_entries_first(x, axis, n).split(size) if is_tensor(x) else [x] * len(starts)
-            for x, axis in zip(others, of_others, strict=True)
-        )
-        seeds = [seed if of_seed is None else seed[start] for start in starts]
-        return _joined(_concatenated, map(cls.of, [options] * len(starts), *parts, seeds)), 0
+        left = options.n_together // size  # for an outer `vmap`
+        options = replace(options, n_together=left, n_mapped=options.n_mapped + 1, by_tokens=False)
+        sizes = [min(size, n - start) for start in range(0, n, size)]
+        parts = (_parts(x, axis, sizes) for x, axis in zip(others, axes[1:], strict=True))
+        return _joined(torch.cat, map(partial(cls.of, options), *parts)), 0
 
 
-def for_batching(problem: AttentionProblem, is_relative: bool, **given: Any) -> tuple[int, dict[str, Any]]:
-    """Return how many entries of `torch.vmap` may share a call, and `sink_logits`, `bias` and `mask` with all axes.
-
-    One more batch axis would change which entry a mask such as a `Predicate` refers to. Arguments that are invalid are
-    left as they are, for their errors.
-    """
+def batchable(options: "Options", inputs: "Inputs", problem: AttentionProblem) -> tuple["Options", "Inputs"]:
+    """Return arguments with which entries of `torch.vmap` may share a call; if they may not, the given ones."""
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
-    shapes = {"sink_logits": heads, "bias": (*heads, T + S - 1) if is_relative else (*heads, T, S)}
-    shapes["mask"] = *heads, T, S
-    tensors = {name: x for name, x in given.items() if is_tensor(x)}
-    are_valid = all(
-        x.ndim >= len(shapes[n]) - len(heads) and broadcasts(x.shape, shapes[n]) for n, x in tensors.items()
-    )
-    if not are_valid or (isinstance(given["mask"], Mask) and not is_straight(given["mask"])):
-        return 1, given
+    last_axes = {"sink_logits": (), "bias": (T + S - 1,) if options.is_relative else (T, S), "mask": (T, S)}
+    tensors = {name: x for name in last_axes if is_tensor(x := getattr(inputs, name))}
+    are_valid = all(_fits(x, heads, last_axes[name]) for name, x in tensors.items())  # else errors would show new axes
+    if not (are_valid and all(map(_takes_an_axis, inputs._replace(seed=None)))):
+        return options, inputs
     # what is not mapped gets gradients for each entry, so it counts, too
-    sizes = *map(prod, (*problem.input_shapes.values(), problem.out_shape)), *(x.numel() for x in tensors.values())
-    n_together = SMALL_BYTES // max(sum(sizes) * max(problem.itemsize, 4), 1)
-    return n_together, given | {name: x[(None,) * (len(shapes[name]) - x.ndim)] for name, x in tensors.items()}
+    n_numbers = prod(problem.out_shape) + sum(x.numel() for x in (inputs.q, inputs.k, inputs.v, *tensors.values()))
+    n_together = _BATCH_BYTES // max(n_numbers * max(problem.itemsize, 4), 1)
+    full = {name: x[(None,) * (len(heads) + len(last_axes[name]) - x.ndim)] for name, x in tensors.items()}
+    return replace(options, n_together=n_together), inputs._replace(**full)
 
 
-def _with_entries_first(x: Array, axis: int | None, n: int) -> Array:
-    return x.expand(n, *x.shape) if axis is None else x.movedim(axis, 0)
+def _fits(x: Array, heads: tuple[int, ...], last: tuple[int, ...]) -> bool:
+    """Whether a tensor has these last axes, and broadcasts to the heads. Queries and keys may be broadcast, too."""
+    return x.ndim >= len(last) and broadcasts(x.shape, heads + last) and (len(last) != 1 or x.shape[-1:] == last)
 
 
-def _concatenated(parts: Sequence[Array]) -> Array:
-    return parts[0] if len(parts) == 1 else torch.cat(list(parts))
+def _takes_an_axis(x: Any) -> bool:
+    """Whether an argument means the same with one more batch axis. A `Predicate` would get another `b`."""
+    return x is None or (x.layout == torch.strided if is_tensor(x) else isinstance(x, Mask) and is_straight(x))
+
+
+def _parts(x: Any, axis: int | None, sizes: list[int]) -> Iterable[Any]:
+    """Return an argument for each batch of entries, which become its first axis."""
+    if not is_tensor(x):
+        return [x] * len(sizes)
+    if axis is None:  # batch by batch, or autograd would hold the gradients of all entries before it adds them up
+        return (x.expand(size, *x.shape) for size in sizes)
+    return cast(Iterable[Array], x.movedim(axis, 0).split(sizes))
 
 
 def _joined(join: Any, of_calls: Iterable[Results]) -> Results:
-    """Join each result over all calls."""
+    """Join each result over all calls. That copies even a single one, so that callers may change it in place."""
     return tuple(None if of_all[0] is None else join(of_all) for of_all in zip(*of_calls, strict=True))

@@ -17,6 +17,7 @@ from cqs.engines import as_engine
 from cqs.functions.trials import pass_on_interrupt
 from cqs.graphs import hidden_from_checkpoints
 from cqs.masks import Mask, Random, is_json
+from cqs.masks.random_pairs import RandomOfCalls
 from cqs.masks.samples import parts_of_caller, sample_of, some_pairs
 from cqs.problem import AttentionProblem
 from cqs.scores import Relative, Scores, numbers_of, with_numbers
@@ -81,11 +82,16 @@ class Dropout:
     shows_kept: bool
 
     def applied(
-        self, seed: int, q: Array, k: Array, changing: Changing, options: dict[str, Any]
+        self, seed: Any, q: Array, k: Array, changing: Changing, options: dict[str, Any], n_mapped: int = 0
     ) -> tuple[Changing, dict[str, Any]]:
-        """Return the arguments of a pass that sees only these pairs."""
+        """Return the arguments of a pass that sees only these pairs.
+
+        The first `n_mapped` batch axes are those of `torch.vmap`. A `seed` that is a tensor has them, too.
+        """
         own = AttentionProblem.of(q, k, k, mask=changing.mask, is_causal=options["is_causal"]).mask
-        random = Random(1 - self.probability, seed + _SALT)
+        seeds = tuple(x + _SALT for x in (seed.flatten().tolist() if is_tensor(seed) else [seed]))
+        kept = 1 - self.probability
+        random = RandomOfCalls(kept, n_axes=n_mapped, seeds=seeds) if n_mapped else Random(kept, seeds[0])
         shown = random if self.shows_kept else ~random
         return replace(changing, mask=shown if own.hides_nothing else own & shown), options | {"is_causal": False}
 

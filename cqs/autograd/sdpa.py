@@ -80,8 +80,8 @@ def scaled_dot_product_attention(
     of a boolean mask.
 
     If trained keys and values have length 1 along a batch axis, its entries share their gradients, where that saves
-    much memory and `memory` has room for a copy of the output. Not so after `expand`, with dropout or grouped heads,
-    nor in a graph.
+    much memory and `memory` has room to copy the output, whatever its size. Not so after `expand`, with dropout or
+    grouped heads, nor in a graph.
 
     If `query` is a transposed `(B, T, H, D)`, so is the output. Up to 256 MiB, it is copied for that if this is faster,
     as with few keys, and `memory` has room. On a GPU, in a graph, under `vmap` and with dropout, it is always copied,

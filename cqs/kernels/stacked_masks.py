@@ -10,6 +10,7 @@ from cqs.kernels.hidden import window_of
 from cqs.kernels.region import Region
 from cqs.masks import And, Dense, Mask, Random
 from cqs.masks.mask import MOST_PAIRS
+from cqs.masks.random_pairs import RANDOM_KINDS
 from cqs.masks.spans import pairs_of
 from cqs.schedule.block_sizes import pairs_at_once
 from cqs.schedule.stacks import DistinctHeads, Stack
@@ -32,7 +33,7 @@ def pairs_of_stack(region: Region, stack: Stack, rows: range) -> Booleans:
 
 def _is_quick(mask: Mask) -> bool:
     """Whether a part may be evaluated even where another hides everything. A caller's function may not."""
-    return mask.has_edges or type(mask) in (Dense, Random)
+    return mask.has_edges or type(mask) in (Dense, *RANDOM_KINDS)
 
 
 def _pairs(region: Region, mask: Mask, stack: Stack, rows: range) -> Booleans:
@@ -41,7 +42,7 @@ def _pairs(region: Region, mask: Mask, stack: Stack, rows: range) -> Booleans:
     if type(mask) is Dense:
         return _of_array(region, part_of(mask.array, stack), rows).reshape(shape)
     heads, is_rectangle = list(distinct.heads()), len(region.keys) == 1 and not region.foreign
-    if is_rectangle and type(mask) is Random:
+    if is_rectangle and isinstance(mask, Random) and type(mask) in RANDOM_KINDS:
         return _of_hashes(region, mask, heads, rows).reshape(shape)
     if is_rectangle and mask.has_spans and mask.has_edges:
         keys, queries = region.keys[0], region.tokens_of(np.arange(rows.start, rows.stop))

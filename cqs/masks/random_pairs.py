@@ -1,12 +1,15 @@
 """A random mask, which is a function of its seed: every worker, machine and pass gets the same one."""
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from math import prod
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
+from cqs.caching import lazy_property
 from cqs.checks import fraction, true_or_false, whole_number
 from cqs.masks.algebra import intersection, parts_of
 from cqs.masks.deferred import Deferrable
@@ -14,7 +17,17 @@ from cqs.masks.evaluated import EvaluatedMask, PerHeadMask
 from cqs.masks.mask import Coverage, Mask
 from cqs.types import Array, Booleans, Integers, Namespace
 
-__all__ = ["HASH_FACTORS", "HASH_SHIFTS", "ODD", "Bits", "Random", "RandomPairs", "split_off_random"]
+__all__ = [
+    "HASH_FACTORS",
+    "HASH_SHIFTS",
+    "ODD",
+    "RANDOM_KINDS",
+    "Bits",
+    "Random",
+    "RandomOfCalls",
+    "RandomPairs",
+    "split_off_random",
+]
 
 Bits = npt.NDArray[np.uint32]
 
@@ -126,10 +139,35 @@ class Random(Deferrable, RandomPairs, PerHeadMask):
 
     def states(self, heads: Integers) -> Bits:
         """Return the hash of the seed and the number of each head."""
-        state = np.array([ODD], np.uint32)
-        for n in range(0, max(self.seed.bit_length(), 1), 32):
-            state = _hashed(state ^ np.uint32(self.seed >> n & 0xFFFFFFFF))
-        return _hashed(state ^ np.ravel_multi_index(tuple(heads.T), self._full).astype(np.uint32))
+        return _hashed(_of_seeds([self.seed]) ^ np.ravel_multi_index(tuple(heads.T), self._full).astype(np.uint32))
+
+
+@dataclass(frozen=True, slots=True)
+class RandomOfCalls(Random):
+    """The `Random` masks of several calls that are stacked along the first batch axes.
+
+    Parameters
+    ----------
+    n_axes : int
+        Number of these axes.
+    seeds : tuple of int
+        In place of `seed`: one for all calls, or one for each, of the same bit length.
+    """
+
+    n_axes: int = 0
+    seeds: tuple[int, ...] = ()
+
+    @lazy_property
+    def _hashes(self) -> Bits:
+        return _of_seeds(self.seeds)
+
+    def states(self, heads: Integers) -> Bits:
+        """Return the state that each head has in its own call."""
+        call, head = np.divmod(np.ravel_multi_index(tuple(heads.T), self._full), prod(self._full[self.n_axes :]))
+        return _hashed(self._hashes[call % len(self.seeds)] ^ head.astype(np.uint32))
+
+
+RANDOM_KINDS = Random, RandomOfCalls  # whose pairs follow from their `states`; those of a caller's subclass may not
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +190,17 @@ class _OfHead(RandomPairs, EvaluatedMask):
 def split_off_random(mask: Mask) -> tuple[Random | None, Mask]:
     """Return a `Random` part of an intersection that is not certain, or None; and the rest of the mask."""
     parts = () if mask.has_edges else parts_of(mask)
-    random = next((part for part in parts if type(part) is Random and not part.is_certain), None)
+    randoms = (cast(Random, part) for part in parts if type(part) in RANDOM_KINDS)
+    random = next((part for part in randoms if not part.is_certain), None)
     return random, mask if random is None else intersection([part for part in parts if part is not random])
+
+
+def _of_seeds(seeds: Sequence[int]) -> Bits:
+    """Return the hash of each seed. All must have the same number of 32-bit words."""
+    states = np.full(len(seeds), ODD, np.uint32)
+    for n in range(0, max(seeds[0].bit_length(), 1), 32):
+        states = _hashed(states ^ np.array([seed >> n & 0xFFFFFFFF for seed in seeds], np.uint32))
+    return states
 
 
 def _of_tokens(states: Bits | np.uint32, q_idx: Integers, k_idx: Integers) -> tuple[Bits, Bits]:
