@@ -40,7 +40,7 @@ def test_an_entry_gets_what_it_gets_alone(name: str) -> None:
 
 
 def test_batches_are_small_and_a_budget_is_for_each_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cqs.autograd.mapping._BATCH_BYTES", 4 * 4 * X[0].nbytes)
+    monkeypatch.setattr("cqs.autograd.vmap._BATCH_BYTES", 4 * 4 * X[0].nbytes)
     mapped = torch.vmap(lambda x, **options: attention(x, x, x, **options))
     assert batches_of(mapped, X) == [(4, 2), (3, 2)]
     assert batches_of(torch.vmap(mapped), X[:6].unflatten(0, (3, 2))) == [(2, 2, 2), (1, 2, 2)]
@@ -65,7 +65,7 @@ def test_all_passes_drop_the_same_weights(outer: str, inner: str, n_together: in
         return weights.sum((1, 2)), weights
 
     mapped = torch.vmap(torch.vmap(func.jacrev(attend, has_aux=True), randomness=inner), randomness=outer)
-    with patch("cqs.autograd.mapping._BATCH_BYTES", n_together * 2 * (q.nbytes + 2 * N * N * 8)):
+    with patch("cqs.autograd.vmap._BATCH_BYTES", n_together * 2 * (q.nbytes + 2 * N * N * 8)):
         dv, weights = mapped(values)
     torch.testing.assert_close(weights, 2 * formula(q, q, values) * (weights > 0))
     torch.testing.assert_close(dv.sum(2), weights.mT @ torch.ones_like(weights))
@@ -86,7 +86,7 @@ def test_batches_do_not_change_what_is_dropped(outer: str, inner: str, processes
 
 
 def test_shared_keys_get_their_gradients_batch_by_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cqs.autograd.mapping._BATCH_BYTES", 2 * 4 * X[0].nbytes)
+    monkeypatch.setattr("cqs.autograd.vmap._BATCH_BYTES", 2 * 4 * X[0].nbytes)
     k, sizes = X[0].clone().requires_grad_(), []
     total = torch.vmap(lambda q: attention(q, k, X[0]))(X).sum()
     pending = [total.grad_fn]

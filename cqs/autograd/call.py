@@ -166,10 +166,11 @@ def _attention(
     _check_differentiable(q, k, v, sink_logits, scale, softcap, score_mod)
     true_or_false("return_lse", return_lse, "True returns `(out, lse)`")
     check_backend(backend)
-    from cqs.autograd.captured import Constants, prepared  # these need PyTorch
+    from cqs.autograd.arguments import Inputs, Options  # these need PyTorch
+    from cqs.autograd.captured import Constants, prepared
     from cqs.autograd.dropout import with_dropout
-    from cqs.autograd.function import Inputs, Options, attend
-    from cqs.autograd.mapping import batchable
+    from cqs.autograd.function import attend
+    from cqs.autograd.vmap import batchable
 
     q, k, v = in_autocast(q, k, v, is_eager=True)
     seed = _checked_seed(dropout_p, seed)

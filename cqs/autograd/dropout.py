@@ -6,7 +6,8 @@ from typing import Any
 
 import torch
 
-from cqs.autograd.function import Inputs, Options, attend, rounding_errors
+from cqs.autograd.arguments import Inputs, Options
+from cqs.autograd.function import attend, rounding_errors
 from cqs.autograd.passes import Dropout
 from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.backend.dlpack import converted

@@ -7,17 +7,13 @@ Three products serve all first and second derivatives. With the Jacobian J of at
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Any, NamedTuple, Never, Self
+from typing import Any, NamedTuple, Never
 
 import torch
 
-from cqs.autograd.captured import Constants, Uses
-from cqs.autograd.mapping import BatchingFunction, Results
+from cqs.autograd.arguments import Inputs, Options
 from cqs.autograd.passes import (
-    Changing,
-    Dropout,
     answers_of_some,
     backward,
     forward,
@@ -25,6 +21,7 @@ from cqs.autograd.passes import (
     output_tangents,
     rest_of,
 )
+from cqs.autograd.vmap import BatchingFunction, Results
 from cqs.backend.arrays import is_tensor
 from cqs.backward.gradients import Wanted
 from cqs.broadcasting import unexpanded
@@ -35,71 +32,7 @@ from cqs.scores.score_mod import leaves_of
 from cqs.tangents import Direction, OutputTangents
 from cqs.types import Array
 
-__all__ = ["Inputs", "Options", "attend", "rounding_errors"]
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Options:
-    """What all passes of a call get beside tensors. PyTorch passes it on as it is.
-
-    Parameters
-    ----------
-    keywords : dict
-        Options of `cqs.attention`, except for those of `Changing`.
-    is_relative : bool
-        Whether the bias is the table of a `Relative`.
-    uses : Uses or None
-        The tensors that a `score_mod` uses.
-    dropout : Dropout or None
-        A further mask: the pairs that dropout keeps, or the others.
-    answers : dict
-        What the caller's functions answered in the forward pass, which fills it; see `answers_of_some`.
-    of_mask : Constants or None
-        The tensors that the mask used in the forward pass, which fills it. None without a graph or a function.
-    asks_dk, asks_dv, asks_sinks, asks_bias : bool
-        Whether a pass for gradients computes those of the keys, of the values, of the sink logits, and of the bias.
-    by_tokens : bool
-        Whether the output has the layout of `cqs.autograd.layout`.
-    n_together, n_mapped : int
-        Most entries of `torch.vmap` that may share a call, and the batch axes that it has added; see
-        `cqs.autograd.mapping`.
-    """
-
-    keywords: dict[str, Any]
-    is_relative: bool
-    uses: Uses | None
-    dropout: Dropout | None = None
-    answers: dict[str, str] = field(default_factory=dict)
-    of_mask: Constants | None = None
-    asks_dk: bool = True
-    asks_dv: bool = True
-    asks_sinks: bool = False
-    asks_bias: bool = False
-    by_tokens: bool = False
-    n_together: int = 1
-    n_mapped: int = 0
-
-    def asking(self, asked: "Inputs | Direction") -> Self:
-        """Return the options of a pass for gradients, given whether each input needs one."""
-        dk, dv, sinks, bias = map(bool, (asked.k, asked.v, asked.sink_logits, asked.bias))
-        return replace(self, asks_dk=dk, asks_dv=dv, asks_sinks=sinks, asks_bias=bias)
-
-    def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
-        """Return the arguments of a pass beside q, k and v."""
-        arguments = Changing(x.mask, x.sink_logits, x.bias, self.is_relative), self.keywords
-        return arguments if self.dropout is None else self.dropout.applied(x.seed, x.q, x.k, *arguments, self.n_mapped)
-
-
-class Inputs(NamedTuple):
-    """What may be a tensor, which `torch.vmap` may map over. Functions get these one by one, as PyTorch requires."""
-
-    q: Array
-    k: Array
-    v: Array
-    sink_logits: Array | None
-    bias: Any
-    mask: Any
-    seed: Any
+__all__ = ["attend", "rounding_errors"]
 
 
 class Cotangents(NamedTuple):

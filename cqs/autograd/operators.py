@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch.fx.experimental.symbolic_shapes import guard_scalar
 
+from cqs.autograd.arguments import Inputs
 from cqs.autograd.dropout import by_two_calls
-from cqs.autograd.function import Inputs
-from cqs.autograd.mapping import MappableFunction
 from cqs.autograd.mask_operands import as_operands, from_operands, n_tensors
 from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
+from cqs.autograd.vmap import MappableFunction
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed

@@ -7,19 +7,17 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from math import prod
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 
+from cqs.autograd.arguments import Inputs, Options
 from cqs.backend.arrays import is_tensor
 from cqs.broadcasting import broadcasts
 from cqs.masks import Mask
 from cqs.masks.algebra import is_straight
 from cqs.problem import AttentionProblem
 from cqs.types import Array
-
-if TYPE_CHECKING:
-    from cqs.autograd.function import Inputs, Options
 
 __all__ = ["BatchingFunction", "MappableFunction", "Results", "batchable"]
 
@@ -68,7 +66,7 @@ class BatchingFunction(MappableFunction):
         return _joined(torch.cat, map(partial(cls.of, options), *parts)), 0
 
 
-def batchable(options: "Options", inputs: "Inputs", problem: AttentionProblem) -> tuple["Options", "Inputs"]:
+def batchable(options: Options, inputs: Inputs, problem: AttentionProblem) -> tuple[Options, Inputs]:
     """Return arguments with which entries of `torch.vmap` may share a call; if they may not, the given ones."""
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
     last_axes = {"sink_logits": (), "bias": (T + S - 1,) if options.is_relative else (T, S), "mask": (T, S)}
