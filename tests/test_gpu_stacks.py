@@ -19,7 +19,7 @@ import cqs
 from cqs.autograd.mask_copies import downloaded
 from cqs.kernels.recomputed_weights import Blocks
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Random, SlidingWindow
-from cqs.masks.random_pairs import _hashed
+from cqs.masks.random_pairs import RandomOfCalls, _hashed
 from cqs.scores import numbers_of, with_numbers
 from cqs.testing import assert_exact, assert_exact_gradients
 
@@ -110,6 +110,17 @@ def test_every_library_hashes_the_same_pairs(library: str, probability: float, i
     pairs = rng.integers(2**32, size=(3, 1, 1), dtype=np.uint32), rng.integers(2**40, size=(99, 1)), np.arange(200)
     hidden = mask.hidden_on(pytest.importorskip(library), None, *pairs)
     np.testing.assert_array_equal(np.from_dlpack(hidden), ~mask.visible_from(*pairs))
+
+
+@pytest.mark.parametrize("seeds", [(4,), (4, 5, 6)], ids=["same", "different"])
+def test_calls_in_a_batch_drop_what_they_drop_alone(upload: Any, seeds: tuple[int, ...]) -> None:
+    mask, (dout, q, k, v) = RandomOfCalls(0.8, n_axes=1, seeds=seeds) & Causal(), map(upload, (DOUT, Q, K, V))
+    out, lse = cqs.attention(q, k, v, mask=mask, return_lse=True)
+    results = [x.cpu().numpy() for x in (out, *cqs.attention_backward(dout, q, k, v, out, lse, mask=mask))]
+    for n, (of_call, *gradients) in enumerate(zip(*results, strict=True)):
+        alone = Random(0.8, seeds[n % len(seeds)]) & Causal()
+        assert_exact(of_call, Q[n], K[n], V[n], mask=alone)
+        assert_exact_gradients(gradients, DOUT[n], Q[n], K[n], V[n], mask=alone)
 
 
 def test_the_host_hashes_few_pairs_of_long_heads(upload: Any) -> None:
