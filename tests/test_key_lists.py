@@ -29,6 +29,7 @@ RULES: dict[str, Any] = {
     "hidden keys": lambda x: x & (np.arange(S) % 3 > 0)[None],
     "array": lambda x: x & np.tri(T, S, 200, dtype=bool),
     "complement": lambda x: ~x,
+    "complement of a union": lambda x: ~(x | SlidingWindow(2, 2) & KeyLengths([S, 30])),
 }
 runs = st.builds(lambda start, n: range(start, start + n), st.integers(0, 20), st.integers(0, 20))
 
@@ -70,6 +71,17 @@ def test_a_complement_is_counted_like_its_array(lead: tuple[int, ...], rule: str
     assert mask.count(rows, cols) == array.count(rows, cols)
     for other in KeyLengths([9, 30]), ~KeyLists(lists // 2):
         assert len({(x & other).bind((2,), 3, T, S).count(rows, cols) for x in (mask, array)}) == 1
+
+
+@pytest.mark.parametrize("rule", ["causal", "window and sinks"])
+def test_the_complement_of_lists_and_rules_is_evaluated_in_blocks(rule: str) -> None:
+    lists, rows, cols = drawn(T, 9), range(T), range(S)
+    mask = (~RULES[rule](KeyLists(lists))).bind((), 1, T, S)
+    hidden = RULES[rule](as_array(lists)).block(rows, cols)
+    assert not mask.has_edges
+    assert np.array_equal(mask.block(rows, cols), ~hidden)
+    assert mask.count(rows, cols) == T * S - hidden.sum()
+    assert (~RULES[rule](Sinks(3))).bind((), 1, T, S) == ~RULES[rule](Sinks(3))
 
 
 def test_many_lists_reach_little_beside_their_keys() -> None:

@@ -97,9 +97,8 @@ class Not(Mask):
         return Not(self.mask.at(index))
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Bind the mask. Two negations cancel, as for an array that is True for padding."""
-        bound = self.mask.bind(batch, n_heads, n_queries, n_keys)
-        return bound.mask if type(bound) is Not else Not(bound)
+        """Bind the mask. Two negations cancel, and `~(lists | other)` becomes `~lists & ~other`."""
+        return _negated(self.mask.bind(batch, n_heads, n_queries, n_keys))
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return True where the mask hides the key from the query."""
@@ -133,6 +132,19 @@ class Not(Mask):
     def count(self, rows: range, cols: range) -> int:
         """Return the area of the rectangle minus the pairs that are visible under the mask."""
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
+
+
+def _negated(mask: Mask) -> Mask:
+    """Return the complement. De Morgan's laws move it inwards to any lists of keys; see `Not.has_edges` for why."""
+    if type(mask) is Not:
+        return mask.mask
+    from cqs.masks.algebra import And, Or  # which import this module
+
+    if isinstance(mask, And | Or) and mask.has_edges:
+        left, right = _negated(mask.left), _negated(mask.right)
+        if not (left.has_edges and right.has_edges):
+            return left | right if isinstance(mask, And) else left & right
+    return Not(mask)
 
 
 def count_with_holes(parts: Sequence[Mask], rows: range, cols: range) -> int | None:
