@@ -360,6 +360,7 @@ def _checked_mask(mask: Mask | Array | None, is_causal: bool) -> Mask:
         return Causal() if is_causal else NoMask()
     if is_causal:
         remedy = "join them, as in `mask=SlidingWindow(9) & Causal()` or `Dense(array) & Causal()`, and leave it out"
+        remedy += "; if the queries follow cached keys, use `Causal(S - T)`"
         if isinstance(mask, Documents):
             remedy = "give `is_causal=True` to `Documents`, and leave it out here"
         got = f"a {type(mask).__name__}"

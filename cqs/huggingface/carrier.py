@@ -1,6 +1,7 @@
 """A tensor without data that carries a mask through a model. Imported on first use, since it needs PyTorch."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from cqs.graphs import untraced
 from cqs.masks import Mask
 from cqs.types import Array
 
-__all__ = ["MaskCarrier"]
+__all__ = ["Contents", "MaskCarrier", "carrier_of"]
 
 # functions that need no numbers; the first two get and set attributes, such as `shape`
 _OF_FORM = ("__get__", "__set__", "__len__", "size", "dim", "numel", "stride", "element_size", "is_floating_point")
@@ -142,6 +143,45 @@ class MaskCarrier(torch.Tensor):
         part = self.cqs_part(*cuts[2:])
         part.cqs_whole = self, cuts
         return part
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """What a carrier and its slices hold. Both functions take the positions of some queries and keys."""
+
+    mask: Callable[[range, range], Mask | Array]  # for cqs
+    numbers: Callable[[range, range], Array]  # for anything else: 0 for visible keys, and else `finfo(dtype).min`
+    lead: tuple[int, int]  # batch entries and heads
+    dtype: Any
+    device: Any
+
+
+def carrier_of(
+    contents: Contents, queries: range, keys: range, known: Mask | Array | None = None, moved_to: Any = None
+) -> Array:
+    """Return a tensor without data whose attribute holds the mask of some tokens; its slices have theirs.
+
+    Models may slice the tensor along queries or keys. A model that does anything else with it, such as adding it to its
+    own scores, gets the numbers, which every model can use. If the mask is `known`, it is not made again. If it was
+    `moved_to` a device, so are its numbers.
+    """
+    mask = contents.mask(queries, keys) if known is None else known
+    shape = (*contents.lead, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
+    nan = torch.tensor(torch.nan, device=moved_to or contents.device or "cpu").to(dtype=contents.dtype)
+    carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
+    torch._C._set_throw_on_mutable_data_ptr(carrier)
+    carrier.cqs_mask = mask
+
+    def part(rows: slice, columns: slice) -> Array:
+        tokens = queries[rows], keys[columns]
+        return carrier_of(contents, *tokens, mask if tokens == (queries, keys) else None, moved_to)
+
+    def numbers() -> Array:
+        return contents.numbers(queries, keys).to(device=moved_to)
+
+    carrier.cqs_part, carrier.cqs_new = part, numbers
+    carrier.cqs_moved = untraced(lambda device: carrier_of(contents, queries, keys, mask, device))
+    return carrier
 
 
 def _value(args: Any, kwargs: Any, name: str) -> Any:

@@ -1,7 +1,7 @@
 """Masks of `transformers` as rules of `cqs.masks`, carried to the layers by tensors without data."""
 
 from collections.abc import Callable
-from functools import reduce
+from functools import partial, reduce
 from importlib import import_module
 from typing import Any, cast
 
@@ -10,7 +10,7 @@ import numpy as np
 from cqs.backend.arrays import is_tensor, may_have_derivative
 from cqs.broadcasting import broadcasts
 from cqs.errors import ShapeError
-from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
+from cqs.graphs import is_traced_by_torch, is_transformed_by_torch
 from cqs.masks import Causal, Dense, Documents, Mask, NoMask, Ranges, SlidingWindow
 from cqs.masks.padding import padding_of
 from cqs.schedule.task import even_cuts
@@ -33,7 +33,7 @@ def mask_of(
     kv_offset: int = 0,
     **arguments: Any,
 ) -> Array:
-    """Return the mask that layers get: a tensor `(B, 1, T, S)` without data, see `_carrier`.
+    """Return the mask that layers get: a tensor `(B, 1, T, S)` without data, see `carrier_of`.
 
     Its attribute holds the actual mask: a rule if one is found, otherwise the boolean tensor that PyTorch would get.
     The arguments are those that `transformers` passes to `sdpa_mask`.
@@ -47,8 +47,14 @@ def mask_of(
         return mask
     if arguments.get("attention_mask") is not None:  # the caller may change it before checkpoints run a layer again
         arguments["attention_mask"] = arguments["attention_mask"].clone()
-    queries = range(int(q_offset), int(q_offset) + q_length)
-    return _carrier(queries, range(int(kv_offset), int(kv_offset) + kv_length), **arguments)
+    from cqs.huggingface.carrier import Contents, carrier_of
+
+    queries, keys = range(int(q_offset), int(q_offset) + q_length), range(int(kv_offset), int(kv_offset) + kv_length)
+    contents = Contents(
+        partial(_mask, **arguments), partial(_transformers_mask, "eager_mask", **arguments),
+        (arguments["batch_size"], 1), arguments.get("dtype"), arguments.get("device"),
+    )  # fmt: skip
+    return carrier_of(contents, queries, keys)
 
 
 def without_blind_rows(out: Array, mask: Any) -> Array:
@@ -59,38 +65,6 @@ def without_blind_rows(out: Array, mask: Any) -> Array:
     if not getattr(mask, "cqs_is_additive", False):
         return out
     return out.where(mask.amax(-1, keepdim=True) > import_module("torch").finfo(mask.dtype).min, 0)
-
-
-def _carrier(
-    queries: range, keys: range, known: Mask | Array | None = None, moved_to: Any = None, /, **arguments: Any
-) -> Array:
-    """Return a tensor without data whose attribute holds the mask of some tokens; its slices have theirs.
-
-    Models may slice the tensor along queries or keys. A model that does anything else with it, such as adding it to its
-    own scores, gets the numbers of `eager_mask`, `(B, 1, T, S)`: what every model can use. If the mask is `known`, it
-    is not made again. If it was `moved_to` a device, so are its numbers.
-    """
-    import torch
-
-    from cqs.huggingface.carrier import MaskCarrier
-
-    mask = _mask(queries, keys, **arguments) if known is None else known
-    shape = (arguments["batch_size"], 1, len(queries), len(keys)) if isinstance(mask, Mask) else mask.shape
-    nan = torch.tensor(torch.nan, device=moved_to or arguments.get("device") or "cpu").to(dtype=arguments.get("dtype"))
-    carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
-    torch._C._set_throw_on_mutable_data_ptr(carrier)
-    carrier.cqs_mask = mask
-
-    def part(rows: slice, columns: slice) -> Array:
-        tokens = queries[rows], keys[columns]
-        return _carrier(*tokens, mask if tokens == (queries, keys) else None, moved_to, **arguments)
-
-    def numbers() -> Array:
-        return _transformers_mask("eager_mask", queries, keys, **arguments).to(device=moved_to)
-
-    carrier.cqs_part, carrier.cqs_new = part, numbers
-    carrier.cqs_moved = untraced(lambda device: _carrier(queries, keys, mask, device, **arguments))
-    return carrier
 
 
 def _mask(
@@ -133,7 +107,8 @@ def check_fit(mask: Mask | Array | None, batch_size: int, n_keys: int) -> None:
     if isinstance(mask, Mask) and not broadcasts(mask.lead[:-1], (batch_size,)):
         raise _padding_error(batch_size, f"{mask.lead[0]} rows")
     if is_tensor(mask) and not broadcasts((shape := cast("Array", mask).shape)[-1:], (n_keys,)):
-        rule, remedy = f"have a column for each of the {n_keys} keys", "give that of the tokenizer for this batch"
+        rule = f"have a column for each of the {n_keys} keys"
+        remedy = "give that of the tokenizer for this batch, or count cached keys too in a mask of your own"
         raise ShapeError.of("attention_mask", rule, shape[-1], remedy)
 
 

@@ -116,6 +116,8 @@ class KeyLists(Deferrable):
         if not broadcasts(self.indices.shape[:-1], full):
             rule = f"have lists for axes that broadcast to (*B, H, T) = {full}"
             remedy = "for (B, T, K) add an axis of heads, `x[:, None]`; repeat lists of key heads for their query heads"
+            if self.indices.shape[-2] not in (1, n_queries):
+                remedy = f"give a row of keys for each of the {n_queries} queries, whose axis in q is the last but one"
             raise ShapeError.of("indices", rule, f"lists for {self.indices.shape[:-1]}", remedy)
         lead = unexpanded(self.indices).shape[:-2]
         lists = self.indices[tuple(map(slice, lead))]

@@ -126,6 +126,8 @@ class Ranges(Deferrable):
         shape, full = self._bounds[0].shape, (*batch, n_heads, n_queries)
         if not broadcasts(shape, full):
             remedy = "axes of length 1 stand for all; for batch entries with one range for all heads add one of those"
+            if shape[-1:] not in ((), (1,), (n_queries,)):
+                remedy = f"give a range for each of the {n_queries} queries"
             raise ShapeError.of("starts", f"broadcast to (*B, H, T) = {full}", f"shape {shape}", remedy)
         return self._with(*(np.broadcast_to(x, (*shape[:-1], n_queries)) for x in self._bounds))
 

@@ -198,6 +198,7 @@ def check_bias(bias: Array | Relative, like: Array, problem: AttentionProblem) -
             raise OptionError.of("bias", rule, type(bias).__name__, "give `x.to_numpy()`")
         if isinstance(bias, (list, tuple)) and any(getattr(x, "ndim", 0) > 1 for x in bias):
             remedy = "`stack` them if each is for one head or batch entry, and add them if all apply"
+            remedy += ", but give padding as `mask`, so that no larger array is made"
             raise OptionError.of("bias", rule, f"a {type(bias).__name__} of arrays", remedy)
         if isinstance(bias, type):
             raise OptionError.of("bias", rule, f"the class {bias.__name__}", "call it, as in `ALiBi.standard(H)`")

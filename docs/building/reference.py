@@ -59,7 +59,10 @@ CHAPTERS = (
                 ("cqs.autograd.attention", "cqs.autograd.replace_sdpa", "cqs.autograd.scaled_dot_product_attention"),
             ),
             (cqs.jax, ("cqs.jax.attention",)),
-            (cqs.huggingface, ("cqs.huggingface.register", "cqs.huggingface.attention_maps")),
+            (
+                cqs.huggingface,
+                ("cqs.huggingface.register", "cqs.huggingface.as_attention_mask", "cqs.huggingface.attention_maps"),
+            ),
             (cqs.maps, ("cqs.attention_map",)),
         ),
     ),
