@@ -43,6 +43,15 @@ def as_array(lists: np.ndarray, n_keys: int = S) -> Dense:
     return Dense((lists[..., None] == np.arange(n_keys)).any(axis=-2))
 
 
+@pytest.fixture
+def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record how many numbers of lists are compared with the bounds of keys."""
+    sizes: list[int] = []
+    are_in = cqs.masks.key_lists._are_in
+    monkeypatch.setattr(cqs.masks.key_lists, "_are_in", lambda x, cols: sizes.append(x.size) or are_in(x, cols))
+    return sizes
+
+
 @given(length=st.sampled_from([0, 1, 3, 50, 900]), rows=runs, cols=runs, offset=st.none() | st.integers(-9, 9))
 def test_all_answers_are_those_of_the_array(length: int, rows: range, cols: range, offset: int | None) -> None:
     lists = drawn(40, length, n_keys=40)
@@ -82,6 +91,24 @@ def test_the_complement_of_lists_and_rules_is_evaluated_in_blocks(rule: str) -> 
     assert np.array_equal(mask.block(rows, cols), ~hidden)
     assert mask.count(rows, cols) == T * S - hidden.sum()
     assert (~RULES[rule](Sinks(3))).bind((), 1, T, S) == ~RULES[rule](Sinks(3))
+
+
+@pytest.mark.parametrize("cols", [range(S), range(3), range(100, 200), range(S - 1, S), range(0)], ids=str)
+def test_lists_that_are_mostly_filling_are_counted_without_reading_it(cols: range, read: list[int]) -> None:
+    lists, rows = drawn(2, 2600, 200), range(7, 2600)
+    lists[0, :, 2:] = lists[1, :600, 2:] = lists[1, 601:, 2:] = -1  # one is long
+    mask, array = KeyLists(lists), np.zeros((2, 2600, S + 5), bool)
+    np.put_along_axis(array, np.where(lists < 0, S, lists), True, axis=-1)
+    seen = array[:, 7:, cols.start : cols.stop]
+    assert mask.count(rows, cols) == seen.sum()
+    assert sum(read) < lists.size / 4
+    assert set(np.array(cols)[seen.any(axis=(0, 1))]) <= {key for run in mask.reach(rows, cols) for key in run}
+
+
+def test_lists_are_read_only_until_they_reach_all_keys(read: list[int]) -> None:
+    lists = drawn(5000, 50)
+    assert KeyLists(lists).reach(range(5000), range(S)) == (range(S),)
+    assert sum(read) < lists.size / 10
 
 
 def test_many_lists_reach_little_beside_their_keys() -> None:

@@ -1,7 +1,9 @@
 """Masks that list the keys of each query, such as its nearest neighbours, or the top k of an indexer."""
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from operator import length_hint
 from typing import Any
 
@@ -25,6 +27,7 @@ from cqs.types import Array, Booleans, Integers
 __all__ = ["KeyLists"]
 
 _NO_KEY = FARTHEST - 1  # beyond any token; in fewer bits, as JAX would make of it, it is -1
+_LONG, _ROWS_OF_A_FRONT = 128, 512  # shorter lists, or fewer rows, are read faster than they are bisected
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -185,17 +188,30 @@ class KeyLists(Deferrable):
         cells = np.zeros(-(-len(cols) // size), bool)
         for keys in self._seen(rows, cols):
             cells[(keys - cols.start) // size] = True
+            if cells.all():
+                break
         return tuple(cols[size * run.start : size * run.stop] for run in runs_around([(0, cells)], gap // size, few=0))
 
     def _seen(self, rows: range, cols: range) -> Iterator[Integers]:
         """Yield the keys of `cols` that are in the lists of some rows of all heads, some thousand at a time."""
         check_within("rows", rows, self.indices.shape[-2])
-        lists = self.indices[..., rows.start : rows.stop, :]
-        parts: Any = np.nditer(lists, ["external_loop", "buffered", "zerosize_ok"], order="C", buffersize=MOST_SEGMENTS)
+        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
+        fronts = _fronts(self.indices[..., rows.start : rows.stop, :], cols.stop)
+        parts: Any = chain.from_iterable(np.nditer(x, flags, order="C", buffersize=MOST_SEGMENTS) for x in fronts)
         return (keys[_are_in(keys, cols)] for keys in parts)
 
     def __repr__(self) -> str:
         return f"KeyLists(<of shape {self.indices.shape}>)"
+
+
+def _fronts(lists: Integers, stop: int) -> Iterator[Integers]:
+    """Yield views of lists that have all keys before `stop`. After a single long list, most numbers may be no key."""
+    if lists.shape[-1] < _LONG or lists.size <= MOST_SEGMENTS:
+        yield lists
+        return
+    for first in range(0, lists.shape[-2], _ROWS_OF_A_FRONT):
+        some = lists[..., first : first + _ROWS_OF_A_FRONT, :]
+        yield some[..., : bisect_left(np.moveaxis(some, -1, 0), stop, key=np.min)]
 
 
 def _are_in(keys: Integers, cols: range) -> Booleans:
