@@ -66,6 +66,7 @@ nav:
       - JAX: how-to/jax.md
       - Images and video: how-to/images-and-video.md
       - Long-context models: how-to/long-context-models.md
+      - Graphs and molecules: how-to/graphs.md
       - Speech: how-to/speech.md
       - Retrieval and recommenders: how-to/retrieval.md
       - Decoding: how-to/decoding.md
