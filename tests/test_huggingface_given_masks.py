@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -119,7 +120,23 @@ def test_torch_func_differentiates_under_the_rule(is_made_inside: bool) -> None:
     near(torch.func.grad(loss)(x), torch.func.grad(loss)(x, numbers(SEEN_WITH_PROMPT)))
 
 
-@pytest.mark.parametrize(("name", "mask"), [("mask", Causal()), ("rule", Causal()), ("mask", SEEN_WITH_PROMPT)])
+def test_a_trace_does_not_keep_the_mask_of_its_example() -> None:
+    with pytest.raises(OptionError, match="`mask` must not be converted in a trace"):
+        torch.jit.trace(lambda ids: as_attention_mask(Documents.from_segments(ids), (B, 1, T, T)) + 0, IDS // 5)
+
+
+@pytest.mark.parametrize(
+    ("rule", "lead"), [(Predicate(lambda b, h, i, j: j <= i + b), (1, 1)), (Causal(), (3, 1)), (Causal(), (B, 3))]
+)
+def test_a_mask_for_other_texts_or_heads_is_refused(rule: Any, lead: tuple[int, int]) -> None:
+    with pytest.raises(ShapeError, match="`attention_mask` must be made for the 2 texts and 4 heads"):
+        by(model_of("llama"), "cqs", IDS, attention_mask=as_attention_mask(rule, (*lead, T, T)))
+
+
+@pytest.mark.parametrize(
+    ("name", "mask"),
+    [("mask", Causal()), ("rule", Causal()), ("mask", SEEN_WITH_PROMPT), ("blocks", SimpleNamespace(mask_mod=None))],
+)
 def test_a_rule_under_another_name_is_not_ignored(name: str, mask: Any) -> None:
     with pytest.raises(OptionError, match=rf"`{name}` must be left out.*as_attention_mask\({name}, "):
         by(model_of("llama"), "cqs", IDS, **{name: mask})

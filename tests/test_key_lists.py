@@ -93,6 +93,17 @@ def test_the_complement_of_lists_and_rules_is_evaluated_in_blocks(rule: str) -> 
     assert (~RULES[rule](Sinks(3))).bind((), 1, T, S) == ~RULES[rule](Sinks(3))
 
 
+def test_complements_of_combined_lists_are_counted_and_reach_without_evaluating(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    a, b, rows, cols = KeyLists([[3, 10**8], [5, 5]]), KeyLists([[3], [0]]), range(2), range(10**9)
+    monkeypatch.setattr(KeyLists, "block", None)
+    masks = ~(a | b), ~a & ~b, ~(a & Causal(4)), ~(a | Sinks(4)) & ~b, ~(a | ~SlidingWindow(0, 9))
+    bound = [mask.bind((), 1, 2, len(cols)) for mask in masks]
+    assert [2 * 10**9 - mask.count(rows, cols) for mask in bound] == [4, 4, 2, 10, 2 * 10**9 - 18]
+    assert bound[-1].reach(rows, cols) == (range(11),)
+
+
 @pytest.mark.parametrize("cols", [range(S), range(3), range(100, 200), range(S - 1, S), range(0)], ids=str)
 def test_lists_that_are_mostly_filling_are_counted_without_reading_it(cols: range, read: list[int]) -> None:
     lists, rows = drawn(2, 2600, 200), range(7, 2600)

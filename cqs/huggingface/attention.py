@@ -15,6 +15,7 @@ from cqs.engines import as_engine
 from cqs.errors import BackendError, OptionError
 from cqs.graphs import is_traced_by_torch
 from cqs.huggingface.extras import check_extras, checked_names, mixes_texts, selection_of, texts_of, with_sinks
+from cqs.huggingface.given_masks import check_given
 from cqs.huggingface.maps import implementations, record_map
 from cqs.huggingface.masks import carried, check_fit, mask_of, without_blind_rows
 from cqs.masks import And, Causal, Mask, SlidingWindow
@@ -124,6 +125,7 @@ def _attention(
             _warn_once(_NO_WEIGHTS)
         T, S = query.shape[-2], key.shape[-2]
         mask = carried(attention_mask, T, S)
+        check_given(attention_mask, mask, query)
         check_fit(mask, query.shape[0], S)
         if mask is None:
             mask = _implied_mask(module, T, S, is_causal, extras.get("sliding_window"))

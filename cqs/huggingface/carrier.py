@@ -30,6 +30,7 @@ class MaskCarrier(torch.Tensor):
     """
 
     cqs_mask: Mask | Array
+    cqs_is_given: bool
     cqs_part: Callable[[slice, slice], Any]
     cqs_moved: Callable[[torch.device], Any]
     cqs_new: Callable[[], Any]
@@ -154,6 +155,7 @@ class Contents:
     lead: tuple[int, int]  # batch entries and heads
     dtype: Any
     device: Any
+    is_given: bool = False  # by the caller, and not by the model
 
 
 def carrier_of(
@@ -170,7 +172,7 @@ def carrier_of(
     nan = torch.tensor(torch.nan, device=moved_to or contents.device or "cpu").to(dtype=contents.dtype)
     carrier: Array = torch.Tensor._make_subclass(MaskCarrier, nan.expand(shape))  # C code could crash without any data
     torch._C._set_throw_on_mutable_data_ptr(carrier)
-    carrier.cqs_mask = mask
+    carrier.cqs_mask, carrier.cqs_is_given = mask, contents.is_given
 
     def part(rows: slice, columns: slice) -> Array:
         tokens = queries[rows], keys[columns]

@@ -38,7 +38,7 @@ def checked_names(ignore: Any) -> frozenset[str]:
 def check_extras(module: Any, query: Array, extras: dict[str, Any]) -> None:
     """Refuse rules, and tensors that may change attention in an unknown way, given the queries `(B, H, T, D)`."""
     for name, x in extras.items():
-        if isinstance(x, Mask) or (name == "mask" and x is not None and not is_tensor(x)):
+        if isinstance(x, Mask) or hasattr(x, "mask_mod") or (name == "mask" and isinstance(x, np.ndarray)):
             remedy = f"give `attention_mask=cqs.huggingface.as_attention_mask({name}, (B, 1, T, S))`"
             raise OptionError.of(name, "be left out, since models have no such argument", type(x).__name__, remedy)
         if is_tensor(x) and name in _BOUNDS and (is_traced_by_torch() or is_transformed_by_torch()):

@@ -5,14 +5,15 @@ from typing import Any
 
 import numpy as np
 
+from cqs.broadcasting import broadcasts
 from cqs.checks import as_index
-from cqs.errors import DTypeError, ShapeError
+from cqs.errors import DTypeError, OptionError, ShapeError
 from cqs.graphs import is_traced_by_torch, is_transformed_by_torch, untraced
 from cqs.masks import Mask
 from cqs.masks.conversion import as_mask
 from cqs.types import Array
 
-__all__ = ["as_attention_mask"]
+__all__ = ["as_attention_mask", "check_given"]
 
 
 @untraced
@@ -30,7 +31,7 @@ def as_attention_mask(mask: Mask | Array, shape: Sequence[int], *, dtype: Any = 
     shape : sequence of int, `(B, H, T, S)`
         Shape of the tensor. B and H may be 1 if all texts or heads have the same mask. S includes cached keys.
     dtype : torch.dtype, optional
-        Type of the numbers, usually `model.dtype`; PyTorch's default if left out.
+        Type of the numbers; PyTorch's default if left out. Give `model.dtype` if other code than cqs may read them.
     device : torch.device or str, optional
         Device of the model; the CPU if left out. `tensor.to(device)` keeps the rule, too.
 
@@ -42,12 +43,14 @@ def as_attention_mask(mask: Mask | Array, shape: Sequence[int], *, dtype: Any = 
     Raises
     ------
     OptionError, ShapeError, DTypeError
-        If `mask` is no mask or does not fit `shape`, or if `dtype` is not one of floating-point numbers.
+        If `mask` is no mask or does not fit `shape`, if `dtype` is not one of floating-point numbers, and
+        inside `torch.export` or `torch.jit.trace`, which need a plain tensor.
 
     Notes
     -----
-    An array of that shape is made if the tensor is copied, pickled, cast to another dtype, cut to fewer tokens, or
-    computed with; also if this function is called in a trace or in `torch.func`.
+    An array of that shape is made if the tensor is copied, pickled, cast to another dtype, cut, or computed with;
+    also if this function is called in `torch.func`. Under such numbers, a query that sees no key may get the mean of
+    all values, as with "eager", and not 0. Arrays of the mask must not change until the backward pass has ended.
 
     Examples
     --------
@@ -58,8 +61,12 @@ def as_attention_mask(mask: Mask | Array, shape: Sequence[int], *, dtype: Any = 
 
     from cqs.huggingface.carrier import Contents, carrier_of
 
+    if is_traced_by_torch():
+        need, remedy = "not be converted in a trace, which would keep its numbers", "give the model a plain tensor"
+        raise OptionError.of("mask", need, type(mask).__name__, remedy)
     rule, (B, H, T, S) = as_mask("mask", mask), _checked_shape(shape)
-    dtype, device = torch.get_default_dtype() if dtype is None else dtype, torch.device(device or "cpu")
+    dtype = torch.get_default_dtype() if dtype is None else dtype
+    device = torch.device("cpu" if device is None else device)
     if not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
         raise DTypeError.of("dtype", "be a floating-point dtype of PyTorch", repr(dtype), "give `model.dtype`")
     bound = _bound(rule, B, H, T, S)
@@ -78,11 +85,25 @@ def as_attention_mask(mask: Mask | Array, shape: Sequence[int], *, dtype: Any = 
         hidden = torch.full((B, H, len(queries), len(keys)), torch.finfo(dtype).min, dtype=dtype, device=device)
         return hidden.masked_fill_(booleans(queries, keys).to(device), 0)
 
-    if is_traced_by_torch() or is_transformed_by_torch():  # as in `mask_of`
+    if is_transformed_by_torch():  # as in `mask_of`
         tensor = numbers(range(T), range(S))
         tensor.cqs_is_additive = True
         return tensor
-    return carrier_of(Contents(of_part, numbers, (B, H), dtype, device), range(T), range(S))
+    contents = Contents(mask=of_part, numbers=numbers, lead=(B, H), dtype=dtype, device=device, is_given=True)
+    return carrier_of(contents, range(T), range(S))
+
+
+def check_given(tensor: Any, mask: Mask | Array | None, query: Array) -> None:
+    """Raise a `ShapeError` unless a tensor of `as_attention_mask` has the texts and heads that its rule needs."""
+    if not (getattr(tensor, "cqs_is_given", False) and isinstance(mask, Mask)):
+        return
+    (B, H, T, _), (*lead, _, S) = query.shape, tensor.shape
+    if not broadcasts(lead, (B, H)) or (lead[0] < B and not broadcasts(mask.bind((B,), H, T, S).lead, lead)):
+        rule, remedy = (
+            f"be made for the {B} texts and {H} heads of the model",
+            "1 stands only for those that share a mask",
+        )
+        raise ShapeError.of("attention_mask", rule, f"shape {tuple(tensor.shape)}", remedy)
 
 
 def _checked_shape(shape: Any) -> list[int]:
@@ -97,6 +118,6 @@ def _bound(rule: Mask, B: int, H: int, T: int, S: int) -> Mask:
     """Return the rule for these sizes. A function must not tell apart the heads that one row stands for."""
     bound = rule.bind((B,), H, T, S)
     if H == 1 and rule.bind((B,), 2, T, S).lead[-1:] == (2,):
-        need, remedy = "have the heads of the model if the mask uses `h`", "H is `config.num_attention_heads`"
+        need, remedy = "have the heads of the model if the mask may use `h`", "H is `config.num_attention_heads`"
         raise ShapeError.of("shape", need, (B, H, T, S), remedy)
     return bound

@@ -51,9 +51,12 @@ def mask_of(
 
     queries, keys = range(int(q_offset), int(q_offset) + q_length), range(int(kv_offset), int(kv_offset) + kv_length)
     contents = Contents(
-        partial(_mask, **arguments), partial(_transformers_mask, "eager_mask", **arguments),
-        (arguments["batch_size"], 1), arguments.get("dtype"), arguments.get("device"),
-    )  # fmt: skip
+        mask=partial(_mask, **arguments),
+        numbers=partial(_transformers_mask, "eager_mask", **arguments),
+        lead=(arguments["batch_size"], 1),
+        dtype=arguments.get("dtype"),
+        device=arguments.get("device"),
+    )
     return carrier_of(contents, queries, keys)
 
 

@@ -72,7 +72,7 @@ class Dense(Deferrable, EvaluatedMask):
     @untraced
     def __post_init__(self) -> None:
         remedy = "scores to add are a `bias`, and numbers make a mask by a comparison such as `array > 0`"
-        remedy += "; for the positions of keys, such as neighbours in a graph, use `KeyLists`"
+        remedy += "; only if they are positions of keys, such as neighbours in a graph, use `KeyLists`"
         object.__setattr__(self, "array", booleans_of("mask", self.array, "(..., queries, keys)", remedy))
         object.__setattr__(self, "_head_step", 1)
         object.__setattr__(self, "_storage", Storage.PLAIN)

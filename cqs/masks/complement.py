@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
-from operator import and_
+from operator import and_, or_
 from typing import Any
 
 import numpy as np
@@ -50,11 +50,11 @@ class Not(Mask):
 
     @property
     def has_edges(self) -> bool:
-        """Whether the mask has edges, unless it is `KeyLists`.
+        """Whether the mask has edges, unless it is or contains `KeyLists`.
 
         The long gaps between listed keys differ from query to query, so kernels would compute a key once for each.
         """
-        return self.mask.has_edges and not isinstance(self.mask, KeyLists)
+        return self.mask.has_edges and not _has_lists(self.mask)
 
     @property
     def is_aligned(self) -> bool:
@@ -97,8 +97,9 @@ class Not(Mask):
         return Not(self.mask.at(index))
 
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
-        """Bind the mask. Two negations cancel, and `~(lists | other)` becomes `~lists & ~other`."""
-        return _negated(self.mask.bind(batch, n_heads, n_queries, n_keys))
+        """Bind the mask. Two negations cancel, as for an array that is True for padding."""
+        bound = self.mask.bind(batch, n_heads, n_queries, n_keys)
+        return bound.mask if type(bound) is Not else _complement(bound)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:
         """Return True where the mask hides the key from the query."""
@@ -122,7 +123,7 @@ class Not(Mask):
 
     def reach(self, rows: range, cols: range) -> tuple[range, ...]:
         """Return the keys that may be seen; for padding on the left, of all batch entries at once."""
-        if isinstance(self.mask, KeyLists):
+        if self.mask.has_edges and not self.has_edges:
             return (cols,) if rows and cols else ()
         if not isinstance(self.mask, KeyLengths):
             return Mask.reach(self, rows, cols)
@@ -134,24 +135,33 @@ class Not(Mask):
         return math.prod(self.lead) * len(rows) * len(cols) - self.mask.count(rows, cols)
 
 
-def _negated(mask: Mask) -> Mask:
-    """Return the complement. De Morgan's laws move it inwards to any lists of keys; see `Not.has_edges` for why."""
-    if type(mask) is Not:
-        return mask.mask
-    from cqs.masks.algebra import And, Or  # which import this module
+def _complement(mask: Mask) -> Mask:
+    """Return `~mask`. `~(lists | rule)` becomes `~lists & ~rule`, so that what the rule covers is not evaluated."""
+    from cqs.masks.algebra import Or
 
-    if isinstance(mask, And | Or) and mask.has_edges:
-        left, right = _negated(mask.left), _negated(mask.right)
-        if not (left.has_edges and right.has_edges):
-            return left | right if isinstance(mask, And) else left & right
-    return Not(mask)
+    if not (isinstance(mask, Or) and mask.has_edges and _has_lists(mask)):
+        return Not(mask)
+    rules = [part.mask if type(part) is Not else Not(part) for part in mask.parts() if not _has_lists(part)]
+    lists: Mask = Not(reduce(or_, filter(_has_lists, mask.parts())))
+    return reduce(and_, rules, lists)
+
+
+def _has_lists(mask: Mask) -> bool:
+    """Whether a mask is `KeyLists`, or a union or intersection with any."""
+    from cqs.masks.algebra import And, Or
+
+    return isinstance(mask, KeyLists) or (isinstance(mask, And | Or) and any(map(_has_lists, mask.parts())))
 
 
 def count_with_holes(parts: Sequence[Mask], rows: range, cols: range) -> int | None:
-    """Count the intersection of rules and one `~KeyLists` without evaluating pairs. None for other parts."""
-    *rules, holes = sorted(parts, key=lambda part: not part.has_edges)
-    if not (type(holes) is Not and isinstance(holes.mask, KeyLists) and rules and rules[-1].has_edges):
+    """Count the intersection of rules and complements of lists without evaluating pairs. None for other parts."""
+    rules = [part for part in parts if part.has_edges]
+    holes = [part.mask for part in parts if type(part) is Not and part.mask.has_edges and not part.has_edges]
+    if not holes or len(rules) + len(holes) < len(parts):
         return None
+    listed: Mask = reduce(or_, holes)
+    if not rules:
+        return Not(listed).count(rows, cols)
     rest: Mask = reduce(and_, rules)
-    hidden = rest & holes.mask
+    hidden = rest & listed
     return rest.count(rows, cols) * (math.prod(hidden.lead) // max(math.prod(rest.lead), 1)) - hidden.count(rows, cols)

@@ -205,7 +205,7 @@ class KeyLists(Deferrable):
 
 
 def _fronts(lists: Integers, stop: int) -> Iterator[Integers]:
-    """Yield views of lists that have all keys before `stop`. After a single long list, most numbers may be no key."""
+    """Yield some rows at a time, without the last columns, in which no key is before `stop`. Many may be filling."""
     if lists.shape[-1] < _LONG or lists.size <= MOST_SEGMENTS:
         yield lists
         return
