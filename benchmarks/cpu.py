@@ -21,7 +21,7 @@ import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import ml_dtypes
 import numpy as np
@@ -36,8 +36,6 @@ SHORT = [128, 256, 512, 1024]  # tokens; these calls run back to back, without a
 WORKERS = [1, 7, 13, 31, 57]
 PAUSE = 0.2  # seconds
 CORES = {("25", 512): ["zen4"], ("26", 512): ["zen5"]}  # by family and bits of vectors; all are called "AMD EPYC"
-
-Key = TypeVar("Key")
 
 
 def main() -> None:
@@ -150,14 +148,14 @@ def measure_shape(H: int, N: int, D: int, rounds: int, dtype: str) -> list[dict[
     return rows
 
 
-def interleaved(
+def interleaved[Key](
     contestants: dict[Key, Callable[[], object]], rounds: int, pause: float = PAUSE, calls: int = 2
 ) -> dict[Key, float]:
     """Return the median time in seconds of the last call in each contestant's turns."""
     return {key: medians[-1] for key, medians in medians_of_turns(contestants, rounds, pause, calls).items()}
 
 
-def medians_of_turns(
+def medians_of_turns[Key](
     contestants: dict[Key, Callable[[], object]], rounds: int, pause: float = PAUSE, calls: int = 2
 ) -> dict[Key, list[float]]:
     """Return the median time in seconds of each call in a turn, for every contestant.

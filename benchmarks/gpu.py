@@ -193,7 +193,7 @@ def measure(case: Case, rounds: int) -> list[dict[str, Any]]:
     return rows
 
 
-def contestants_of(case: Case) -> dict[str, "Contestant"]:
+def contestants_of(case: Case) -> dict[str, Contestant]:
     """Return the contestants by name; if inputs cannot be created, an entry that raises the reason when it is run."""
     contestants: dict[str, Contestant] = {}
     try:
@@ -203,7 +203,7 @@ def contestants_of(case: Case) -> dict[str, "Contestant"]:
     return contestants
 
 
-def missing(reason: str) -> "Contestant":
+def missing(reason: str) -> Contestant:
     """Return a contestant that only raises the reason why it is missing."""
 
     def run() -> object:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import closing
-from typing import Literal, Never, TypeAlias, Unpack, overload
+from typing import Literal, Never, Unpack, overload
 
 from cqs.backend import Device
 from cqs.backend.interrupts import restoring_settings
@@ -26,8 +26,8 @@ from cqs.worker import Worker
 
 __all__ = ["JobPath", "attention", "plan"]
 
-OutputLike: TypeAlias = Array | str | os.PathLike[str] | Output | None
-JobPath: TypeAlias = str | os.PathLike[str]
+type OutputLike = Array | str | os.PathLike[str] | Output | None
+type JobPath = str | os.PathLike[str]
 
 
 class _Options(Options, total=False):

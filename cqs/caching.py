@@ -2,15 +2,12 @@
 
 from collections.abc import Callable, Hashable
 from functools import lru_cache, wraps
-from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 __all__ = ["BoundedCache", "cached", "lazy_property"]
 
-Value = TypeVar("Value")
-P = ParamSpec("P")
 
-
-def cached(most: int) -> Callable[[Callable[P, Value]], Callable[P, Value]]:
+def cached[**P, Value](most: int) -> Callable[[Callable[P, Value]], Callable[P, Value]]:
     """Return a decorator that caches the last results of a function that checks its arguments itself.
 
     With `functools.lru_cache`, 7.0 would be accepted once the result for 7 is known, and a list would be refused
@@ -33,12 +30,11 @@ def cached(most: int) -> Callable[[Callable[P, Value]], Callable[P, Value]]:
     return decorate
 
 
-class lazy_property(Generic[Value]):  # noqa: N801  # a decorator
+class lazy_property[Value]:  # noqa: N801  # a decorator
     """A property that is computed on first access, and then stored in the `__dict__` of the object.
 
-    Unlike `functools.cached_property` before Python 3.12, it does not hold a lock that all objects of the class share.
-    Such a lock could deadlock, since a mask may call a user's function, and that may wait for another call of
-    attention. Threads that access the property at the same time may each compute the value, but all get the same one.
+    Threads that access it at the same time may each compute the value. Unlike with `functools.cached_property`, all get
+    the same object, so it may be a lock or a cache.
     """
 
     def __init__(self, function: Callable[[Any], Value]) -> None:
@@ -61,7 +57,7 @@ class lazy_property(Generic[Value]):  # noqa: N801  # a decorator
         return value
 
 
-class BoundedCache(Generic[Value]):
+class BoundedCache[Value]:
     """A cache of lists that stores at most `most` items in all, where each list counts as one more item."""
 
     def __init__(self, most: int) -> None:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import TypeAlias
 
 __all__ = [
     "BytesRead",
@@ -264,7 +263,7 @@ class BytesWritten(Event):
 
 
 # Function that is called with each event, from the thread in which it happened; None for no listener
-Emit: TypeAlias = Callable[[Event], object] | None
+type Emit = Callable[[Event], object] | None
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 __all__ = [
     "constant_in_graphs",
@@ -17,11 +17,10 @@ __all__ = [
     "untraced",
 ]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 _torch: Any = None  # PyTorch, if a call has found it
 
 
-def untraced(function: Function, instead: Callable[..., Any] | None = None) -> Function:
+def untraced[Function: Callable[..., Any]](function: Function, instead: Callable[..., Any] | None = None) -> Function:
     """Decorate a function so that compiled PyTorch functions call it as it is.
 
     `torch.compile` would otherwise trace all the Python and NumPy code inside, part by part, and fail in some of it.
@@ -34,7 +33,7 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
     def call(*args: Any, **kwargs: Any) -> Any:
         torch = _loaded()
         compiler: Any = getattr(torch, "compiler", None)
-        is_compiling = hasattr(compiler, "is_compiling") and compiler.is_compiling()  # missing in old versions
+        is_compiling = hasattr(compiler, "is_compiling") and compiler.is_compiling()  # missing during its import
         if instead is not None and (is_compiling or _is_recorded(torch)):
             result = instead(*args, **kwargs)
             if result is not None:
@@ -51,7 +50,7 @@ def untraced(function: Function, instead: Callable[..., Any] | None = None) -> F
     return cast(Function, call)
 
 
-def constant_in_graphs(function: Function) -> Function:
+def constant_in_graphs[Function: Callable[..., Any]](function: Function) -> Function:
     """Do what `torch.compiler.assume_constant_result` does, without importing PyTorch."""
     cast(Any, function)._dynamo_marked_constant = True
     return function
@@ -63,8 +62,7 @@ def is_traced_by_torch() -> bool:
     `torch.jit.trace`, `make_fx` and `torch.export` do that. `FakeTensorMode` counts too: there are no numbers to read.
     """
     torch, tracing = _loaded(), sys.modules.get("torch.fx.experimental.proxy_tensor")
-    get_mode = getattr(tracing, "get_proxy_mode", None)  # from PyTorch 2.5 on
-    get_mode = get_mode or getattr(tracing, "get_innermost_proxy_mode", lambda: None)
+    get_mode = getattr(tracing, "get_proxy_mode", lambda: None)
     return torch is not None and (is_traced_by_jit() or get_mode() is not None or _is_faked(torch))
 
 

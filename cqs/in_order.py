@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from cqs.errors import TileError
 from cqs.locks import new_lock
@@ -17,10 +17,7 @@ class _Result(Protocol):
         """The task that this is the result of."""
 
 
-R = TypeVar("R", bound=_Result)
-
-
-class InOrder(Generic[R]):
+class InOrder[R: _Result]:
     """Queue that merges task results in the plan's order, so that sums have the same bits for any engine.
 
     Results may come from several threads at the same time.

@@ -22,7 +22,7 @@ def available_cpus(wanted: int | None = None) -> int:
     """
     try:
         n_cpus = len(os.sched_getaffinity(0))
-    except (AttributeError, PermissionError):  # not Linux, or a sandbox
+    except AttributeError, PermissionError:  # not Linux, or a sandbox
         n_cpus = os.cpu_count() or 1
     return min([n_cpus, *_quotas(), *(_wanted() if wanted is None else [wanted])])
 

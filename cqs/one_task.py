@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -31,11 +31,7 @@ class _Worker(Protocol):
         """The changes of scores, which have the bias."""
 
 
-V = TypeVar("V")
-W = TypeVar("W", bound=_Worker)
-
-
-def for_one_task(worker: W, task: Task, **inputs: Any) -> W:
+def for_one_task[W: _Worker](worker: W, task: Task, **inputs: Any) -> W:
     """Return a copy of a worker whose field `only` is the task, and which has other `inputs`, by field names."""
     problem = worker.problem
     if any(map(_is_of_pairs, problem.mask.arrays)):
@@ -86,7 +82,7 @@ def _runs(groups: Iterable[Group]) -> tuple[range, ...]:
     return merged([group.tokens for group in groups])
 
 
-def _changed(value: V, **changes: Any) -> V:
+def _changed[V](value: V, **changes: Any) -> V:
     """Do what `dataclasses.replace` does, without checking and describing the mask again, which may take long."""
     value = copy(value)
     for name, x in changes.items():

@@ -347,7 +347,7 @@ def _checked_scale(scale: float | None, D: int) -> float:
         return 1 / math.sqrt(D)
     try:
         number = math.nan if isinstance(scale, (str, bool)) else float(scale)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         number = math.nan
     if not math.isfinite(number):
         raise OptionError.of("scale", "be a finite number", repr(scale), "leave it out for 1/sqrt(width)")

@@ -7,7 +7,7 @@ from datetime import timedelta
 from itertools import count
 from math import prod
 from time import perf_counter
-from typing import Any, Protocol, TextIO, TypeAlias, TypeVar
+from typing import Any, Protocol, TextIO
 
 from cqs.checks import check_listener
 from cqs.errors import OptionError
@@ -28,8 +28,6 @@ _LABEL = "computing"
 _LEAST_SECONDS = 0.05  # seconds between updates of the bar
 _BETWEEN_LINES = 60.0  # seconds between lines in a log
 
-Result = TypeVar("Result")
-
 
 class Report(Protocol):
     """Receiver of the progress and the events of a call."""
@@ -49,7 +47,7 @@ class Report(Protocol):
 
 
 # None or False: no output. True: a bar on stderr. A function: called with (tasks done, total tasks).
-Progress: TypeAlias = "bool | Callable[[int, int], object] | RunBar | None"
+type Progress = bool | Callable[[int, int], object] | RunBar | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +95,7 @@ def _reporting(progress: Progress, emit: Emit) -> Iterator[Report]:
         yield _FunctionReport(lambda done, total: None, emit)
 
 
-def counting(report: Report, n_tasks: int, accept: Callable[[Result], object]) -> Callable[[Result], None]:
+def counting[Result](report: Report, n_tasks: int, accept: Callable[[Result], object]) -> Callable[[Result], None]:
     """Return a function for any thread that passes the result of a task on, and then reports how many there were."""
     lock, n_done = new_lock(), count(1)  # so that progress is reported in order
 
@@ -197,7 +195,7 @@ class _Work:
     flops: int
 
     @classmethod
-    def of(cls, plan: Plan, n_tasks: int, effort: float) -> "_Work":
+    def of(cls, plan: Plan, n_tasks: int, effort: float) -> _Work:
         """Measure `n_tasks` tasks of a plan. For plans with many tasks, this is an estimate from a sample."""
         p, W, n = plan.problem, plan.workers, plan.n_different
         chosen = range(n) if n <= _MOST_COUNTED else some_tasks(_SAMPLE, W, n // W)

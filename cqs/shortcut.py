@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache, wraps
 from math import prod
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -38,7 +38,6 @@ from cqs.types import Array
 
 __all__ = ["forget_shortcuts", "with_shortcut"]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Options that may be given: those that are remembered with their values, and those of which only the form is
 _OPTIONS = frozenset({"mask", "is_causal", "scale", "softcap", "return_lse", "workers", "memory", "strategy"})
@@ -50,7 +49,7 @@ _MOST_NUMBERS = 1 << 22  # of the output
 _MOST_FLAGS = 1 << 16  # of a padding mask; no plan counts the memory for reading them
 
 
-def with_shortcut(attention: Function) -> Function:
+def with_shortcut[Function: Callable[..., Any]](attention: Function) -> Function:
     """Decorate `cqs.attention`, so that calls take the shortcut if they can."""
     defaults: dict[str, Any] = cast(Any, attention).__kwdefaults__
 

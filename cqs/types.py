@@ -19,7 +19,7 @@ logarithm.
 """
 
 import os
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -27,13 +27,13 @@ import numpy.typing as npt
 __all__ = ["Array", "Booleans", "DType", "Floats", "HeadIndex", "InputLike", "Integers", "Namespace"]
 
 # Array libraries have no common static base type. At run time, arrays are recognised by the array API.
-Array: TypeAlias = Any
-DType: TypeAlias = Any
-Namespace: TypeAlias = Any
-HeadIndex: TypeAlias = tuple[int | slice, ...] | None  # index of the axes before tokens; None means all
-InputLike: TypeAlias = Array | str | os.PathLike[str]  # an array, or the path of one
+type Array = Any
+type DType = Any
+type Namespace = Any
+type HeadIndex = tuple[int | slice, ...] | None  # index of the axes before tokens; None means all
+type InputLike = Array | str | os.PathLike[str]  # an array, or the path of one
 
 # Arrays of NumPy, for the numbers of tokens, for masks, and for kernels and checks that use NumPy alone
-Integers: TypeAlias = npt.NDArray[np.int64]
-Booleans: TypeAlias = npt.NDArray[np.bool_]
-Floats: TypeAlias = npt.NDArray[np.floating[Any]]
+type Integers = npt.NDArray[np.int64]
+type Booleans = npt.NDArray[np.bool_]
+type Floats = npt.NDArray[np.floating[Any]]

@@ -52,7 +52,7 @@ def planned(name: str = "many small tasks", source: type = ArraySource) -> tuple
 class LazyFuture(Future):
     """A future that makes its executor work when its result is requested."""
 
-    def __init__(self, executor: "ShufflingExecutor") -> None:
+    def __init__(self, executor: ShufflingExecutor) -> None:
         super().__init__()
         self._executor = executor
 

@@ -23,7 +23,7 @@ class Page:
     def __init__(self, driver: Any) -> None:
         self.driver = driver
 
-    def open(self, view: str = "", address: str = (EXPLORER / "index.html").as_uri()) -> "Page":
+    def open(self, view: str = "", address: str = (EXPLORER / "index.html").as_uri()) -> Page:
         self.driver.get("about:blank")  # a new hash alone would not reload the page
         self.driver.get(f"{address}#{view}")
         self.wait_for("document.readyState === 'complete' && window.explorer !== undefined")
@@ -36,7 +36,7 @@ class Page:
             assert time.monotonic() < end, f"not true within {seconds} s: {condition}"
             time.sleep(0.02)
 
-    def emulate(self, width: int = 1280, height: int = 1000, dark: bool = False, calm: bool = False) -> "Page":
+    def emulate(self, width: int = 1280, height: int = 1000, dark: bool = False, calm: bool = False) -> Page:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
         features = [

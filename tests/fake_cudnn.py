@@ -55,25 +55,25 @@ class Tensor:
         self.name, self.dim, self.stride, self.data_type, self.uid, self.is_output = "", None, None, None, -1, False
         vars(self).update(fields)
 
-    def set_output(self, value: bool) -> "Tensor":
+    def set_output(self, value: bool) -> Tensor:
         self.is_output = value
         return self
 
-    def set_dim(self, value: list[int]) -> "Tensor":
+    def set_dim(self, value: list[int]) -> Tensor:
         assert type(value) is list
         self.dim = value
         return self
 
-    def set_stride(self, value: list[int]) -> "Tensor":
+    def set_stride(self, value: list[int]) -> Tensor:
         assert type(value) is list
         self.stride = value
         return self
 
-    def set_data_type(self, value: DataType) -> "Tensor":
+    def set_data_type(self, value: DataType) -> Tensor:
         self.data_type = value
         return self
 
-    def set_uid(self, value: int) -> "Tensor":
+    def set_uid(self, value: int) -> Tensor:
         self.uid = value
         return self
 

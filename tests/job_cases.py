@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ from cqs.jobs import JobDirectory
 from cqs.schedule import Plan
 from cqs.worker import TaskResult, Worker
 
-Arrays: TypeAlias = Sequence[np.ndarray]
+type Arrays = Sequence[np.ndarray]
 
 
 class BrokenOffError(Exception):

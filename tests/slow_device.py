@@ -54,7 +54,7 @@ class SlowDevice:
         return self.memory
 
     @contextmanager
-    def opened(self, memory: int | None = None) -> Iterator["SlowSession"]:
+    def opened(self, memory: int | None = None) -> Iterator[SlowSession]:
         self.n_open += 1
         with ThreadPoolExecutor(2) as copying:  # one for each direction
             try:
@@ -103,11 +103,11 @@ class SlowSession:
     def synchronise(self) -> None:
         """Do nothing, because each copy is waited for separately."""
 
-    def slot(self, size: int) -> "SlowSlot":
+    def slot(self, size: int) -> SlowSlot:
         self.may_fail("slot")
         return SlowSlot(self, size)
 
-    def download(self, array: np.ndarray) -> "LateDownload":
+    def download(self, array: np.ndarray) -> LateDownload:
         self.may_fail("download")
         return LateDownload(self.late("copy out", array.nbytes, lambda: np.array(array)))
 

@@ -238,7 +238,7 @@ def test_a_function_for_cupy_is_checked_if_inputs_are_on_the_host(cupy: ModuleTy
     assert_exact(cqs.attention(*x, backend="cupy", score_mod=lambda s, b, h, i, j: cupy.tanh(s)), *x, softcap=1.0)
 
 
-@pytest.mark.filterwarnings("ignore:Bitwise inversion")  # Python itself warns since 3.12
+@pytest.mark.filterwarnings("ignore:Bitwise inversion")  # Python itself warns
 def test_an_inverted_bool_is_noticed_after_the_head_has_met_an_array(cupy: ModuleType) -> None:
     with pytest.raises(OptionError, match="must not use `~` on comparisons"):
         cqs.attention(*inputs("float32", 20), backend="cupy", score_mod=lambda s, b, h, i, j: s / (h + 1) * ~(h == 0))

@@ -65,7 +65,7 @@ def test_a_slow_thread_changes_no_bit(H: int, G: int, options: dict[str, Any], m
     alone = gradients(arrays, 1, **options)
     assert_exact_gradients(alone, *arrays[:4], **options)
     for threads in 3, 8:
-        assert all(map(np.array_equal, gradients(arrays, threads, **options), alone))
+        assert all(map(np.array_equal, gradients(arrays, threads, **options), alone, strict=True))
     assert parts
 
 

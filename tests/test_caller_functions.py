@@ -334,7 +334,7 @@ def test_to_quit_a_debugger_in_any_trial_ends_the_call(way: str) -> None:
 
 
 def test_an_array_with_a_buffer_keeps_its_shape_and_dtype_as_a_tensor() -> None:
-    torch, jnp = pytest.importorskip("torch"), pytest.importorskip("jax.numpy")  # others have one from Python 3.12 on
+    torch, jnp = pytest.importorskip("torch"), pytest.importorskip("jax.numpy")
     torch.testing.assert_close(as_tensor(jnp.arange(3)[:, None]), torch.arange(3, dtype=torch.int32)[:, None])
 
 
@@ -343,9 +343,7 @@ def test_an_inverted_bool_that_is_only_tried_gives_no_warning(is_trained: bool) 
     torch = pytest.importorskip("torch")
 
     def score_mod(s: Any, b: Any, h: Any, i: Any, j: Any) -> Any:
-        if isinstance(is_first := h == 0, bool):  # as from Python 3.12 on
-            warnings.warn("Bitwise inversion '~' on bool is deprecated", DeprecationWarning, stacklevel=1)
-        return s * ~is_first
+        return s * ~(h == 0)
 
     x, attention = torch.tensor(X[:, :9], requires_grad=is_trained), cqs.autograd.attention
     with warnings.catch_warnings(record=True, action="always") as caught:

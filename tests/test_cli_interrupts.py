@@ -52,7 +52,7 @@ def long(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def interrupted(process: "subprocess.Popen[bytes]", number: signal.Signals) -> tuple[bytes, bytes, float]:
+def interrupted(process: subprocess.Popen[bytes], number: signal.Signals) -> tuple[bytes, bytes, float]:
     """Send a signal to a process; return its stdout, its stderr, and the seconds until it ended."""
     started = time.perf_counter()
     process.send_signal(number)

@@ -193,7 +193,7 @@ def test_a_plan_for_a_billion_tokens_takes_2_seconds_and_200_mib(options: str) -
     line = f"plan --tokens 1e9 --heads 8 --dim 64 --memory 8GiB {options}".split()
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
-    def run(program: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-c", program, *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, env=environ)
 

@@ -277,7 +277,6 @@ def test_an_operator_follows_autocast() -> None:
         torch.testing.assert_close(compiled(x), cqs.autograd.attention(x, x, x))
 
 
-@pytest.mark.skipif(not hasattr(torch.Tag, "cudagraph_unsafe"), reason="needs PyTorch 2.8")
 def test_the_operators_are_kept_out_of_cuda_graphs() -> None:
     from cqs.autograd import operators  # noqa: F401
 

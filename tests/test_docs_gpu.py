@@ -197,7 +197,7 @@ def test_defaults_in_the_reference_are_names() -> None:
 
 @pytest.mark.lengthy
 def test_the_table_of_operations_is_that_of_the_benchmark() -> None:
-    if not pytest.importorskip("torch").__version__.startswith("2.13."):
-        pytest.skip("the operations were counted with PyTorch 2.13")
+    if not pytest.importorskip("torch").__version__.startswith("2.16."):
+        pytest.skip("the operations were counted with PyTorch 2.16")
     table = subprocess.check_output([sys.executable, DOCS.parent / "benchmarks" / "gpu_operations.py"], text=True)
     assert f"\n\n{table}\n" in PAGE

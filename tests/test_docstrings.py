@@ -79,6 +79,16 @@ def test_a_module_and_all_that_is_public_in_it_have_docstrings(name: str) -> Non
     assert missing == []
 
 
+@pytest.mark.parametrize("name", MODULES)
+def test_annotations_can_be_evaluated(name: str) -> None:
+    """Else `inspect.signature` fails, and so do the tools that call it."""
+    own = [x for x in vars(imported(name)).values() if getattr(x, "__module__", None) == name]
+    members = [member for x in own if inspect.isclass(x) for member in vars(x).values()]
+    for x in (*own, *members):
+        if isinstance(x, FunctionType | type):
+            inspect.get_annotations(x)
+
+
 def undocumented_members(cls: type) -> list[str]:
     """Return the public methods and properties that a class itself defines without a docstring."""
     kinds = (FunctionType, property, classmethod, staticmethod)

@@ -1,6 +1,5 @@
 """Engines: all give bitwise the same output and report progress, and objects that are not engines are refused."""
 
-import sys
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from types import SimpleNamespace
@@ -247,7 +246,7 @@ def test_a_task_may_use_several_threads_of_an_executor() -> None:
     class Spy:
         emit = None
 
-        def for_task(self, task: Task) -> "Spy":
+        def for_task(self, task: Task) -> Spy:
             return self
 
         def run(self, task: Task, threads: int = 1) -> TaskResult:
@@ -300,7 +299,6 @@ def test_an_engine_of_something_else_than_an_executor_is_refused() -> None:
         ExecutorEngine(None)  # type: ignore[arg-type]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="this Python has no pools of subinterpreters")
 def test_a_pool_of_subinterpreters_is_refused() -> None:
     from concurrent.futures import InterpreterPoolExecutor
 

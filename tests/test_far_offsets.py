@@ -15,13 +15,11 @@ from cqs.scores import ALiBi
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs addresses without memory")
 
-_NO_RESERVE = 0x4000  # `MAP_NORESERVE`, which Python names from 3.13 on
-
 
 def untouched(*shape: int) -> np.ndarray:
     """Return float32 zeros whose pages take memory only when they are written."""
     try:
-        pages = mmap.mmap(-1, 4 * prod(shape), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NO_RESERVE)
+        pages = mmap.mmap(-1, 4 * prod(shape), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_NORESERVE)
     except OSError:
         pytest.skip("the system gives no more addresses than it has memory")
     return np.frombuffer(pages, np.float32).reshape(shape)

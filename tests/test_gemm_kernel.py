@@ -76,7 +76,7 @@ class Inputs:
     scale: float = 0.25
 
     @classmethod
-    def of(cls, dtype: str = "float32", batch: tuple[int, ...] = (), heads: tuple[int, int] = (4, 2)) -> "Inputs":
+    def of(cls, dtype: str = "float32", batch: tuple[int, ...] = (), heads: tuple[int, int] = (4, 2)) -> Inputs:
         rng, (H, G) = np.random.default_rng(3), heads
         shapes = (*batch, H, T, D), (*batch, G, S, D), (*batch, G, S, E)
         return cls(*(rng.standard_normal(shape).astype(DTYPES[dtype]) for shape in shapes))

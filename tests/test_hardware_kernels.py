@@ -223,8 +223,8 @@ def test_tensors_of_bfloat16_are_not_copied_to_be_checked() -> None:
 @pytest.mark.lengthy
 def test_pytorch_misses_the_rule_in_16_bits_where_the_docs_say_so() -> None:
     torch = pytest.importorskip("torch")
-    if not torch.__version__.startswith("2.13"):
-        pytest.skip("the docs are about PyTorch 2.13")
+    if not torch.__version__.startswith("2.16."):
+        pytest.skip("the docs are about PyTorch 2.16")
     q, k, v, dout = torch.randn(4, 1, 16, 600, 32, generator=torch.Generator().manual_seed(0)).bfloat16()
     out, lse = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(q, k, v)
     assert verify_rows(out, q, k, v)

@@ -123,7 +123,7 @@ def test_compiled_loops_compute_missing_values_and_padding(
     monkeypatch.delattr("cqs.kernels.numba.kernel._Call._attend_carefully")
     monkeypatch.delattr("cqs.backward.numba.Call.differentiate_carefully")
     v.flags.writeable = k.flags.writeable = False
-    assert all(map(np.array_equal, results(), expected))
+    assert all(map(np.array_equal, results(), expected, strict=True))
     assert np.isnan(v[:, ~KNOWN]).all()  # only copies are cleared
 
 

@@ -13,7 +13,7 @@ from cqs.huggingface import as_attention_mask
 from cqs.masks import Causal, Documents, KeyLists, Predicate, PrefixLM, Ranges, Sinks, SlidingWindow
 
 torch = pytest.importorskip("torch")
-transformers = pytest.importorskip("transformers", minversion="5.4")
+transformers = pytest.importorskip("transformers", minversion="5.27")
 
 from test_architectures import KINDS, distance, example_of, output  # noqa: E402
 from test_huggingface import MODELS, by, model_of, near, registered  # noqa: E402, F401
@@ -66,7 +66,7 @@ def test_layers_get_the_rule_and_no_array(kind: str, has_checkpoints: bool) -> N
     model = model_of(kind)
     expected = logits_and_gradients(model, "eager", numbers(SEEN_WITH_PROMPT))
     if has_checkpoints:
-        model.train().gradient_checkpointing_enable()
+        model.train().activation_checkpointing_enable()
     near(logits_and_gradients(model, "cqs", without_numbers(as_attention_mask(SHARED_PROMPT, (B, 1, T, T)))), expected)
 
 
@@ -80,10 +80,10 @@ def test_keys_of_a_cache_count() -> None:
     model = model_of("llama")
     cache = by(model, "cqs", IDS[:, :15]).past_key_values
     mask = without_numbers(as_attention_mask(Causal(15), (B, 1, 5, T)))
-    found = model(IDS[:, 15:], attention_mask=mask, past_key_values=cache).logits
+    found = model(IDS[:, 15:], attention_mask=mask, cache=cache).logits
     near(found, by(model, "eager", IDS).logits[:, 15:])
     with pytest.raises(ShapeError, match=r"a column for each of the 25 keys.*count cached keys"):
-        by(model, "cqs", IDS[:, 15:], attention_mask=as_attention_mask(Causal(), (B, 1, 5, 5)), past_key_values=cache)
+        by(model, "cqs", IDS[:, 15:], attention_mask=as_attention_mask(Causal(), (B, 1, 5, 5)), cache=cache)
 
 
 def test_a_mask_of_a_million_tokens_takes_no_memory() -> None:
@@ -120,9 +120,9 @@ def test_torch_func_differentiates_under_the_rule(is_made_inside: bool) -> None:
     near(torch.func.grad(loss)(x), torch.func.grad(loss)(x, numbers(SEEN_WITH_PROMPT)))
 
 
-def test_a_trace_does_not_keep_the_mask_of_its_example() -> None:
+def test_a_trace_does_not_keep_the_mask_of_its_example(record: Any) -> None:
     with pytest.raises(OptionError, match="`mask` must not be converted in a trace"):
-        torch.jit.trace(lambda ids: as_attention_mask(Documents.from_segments(ids), (B, 1, T, T)) + 0, IDS // 5)
+        record(lambda ids: as_attention_mask(Documents.from_segments(ids), (B, 1, T, T)) + 0, IDS // 5)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from cqs.masks import Causal, Documents, KeyLengths, Mask, NoMask, SlidingWindow
 from cqs.masks.conversion import as_mask
 
 torch = pytest.importorskip("torch")
-transformers = pytest.importorskip("transformers", minversion="5.4")
+transformers = pytest.importorskip("transformers", minversion="5.27")
 
 pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers are not errors
 
@@ -20,6 +20,10 @@ pytestmark = pytest.mark.filterwarnings("default")  # warnings of transformers a
 def causal_mask(n_keys: int = 5) -> Any:
     function = transformers.masking_utils.causal_mask_function
     return mask_of(batch_size=1, q_length=4, kv_length=n_keys, mask_function=function, dtype=torch.float32)
+
+
+def forbid_arrays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.huggingface.masks._transformers_mask", lambda *_, **__: pytest.fail("an array is made"))
 
 
 def test_masks_become_rules() -> None:
@@ -107,7 +111,7 @@ def test_checkpoints_keep_the_state_of_random_numbers(use_reentrant: bool) -> No
     config = transformers.GPT2Config(vocab_size=50, n_embd=32, n_layer=2, n_head=2)
     model = transformers.GPT2LMHeadModel(config).train()
     model.set_attn_implementation("cqs")
-    model.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
+    model.activation_checkpointing_enable({"use_reentrant": use_reentrant})
     tokens = torch.randint(50, (2, 12))
     loss = model(tokens, labels=tokens).loss
     before = torch.get_rng_state()
@@ -123,7 +127,7 @@ def test_checkpoints_keep_the_padding_that_their_call_had() -> None:
         vocab_size=50, dim=16, hidden_dim=16, n_layers=1, n_heads=2, attention_dropout=0.0, dropout=0.0
     )
     model, tokens, gradients = transformers.AutoModel.from_config(config).train(), torch.randint(50, (2, 12)), []
-    model.gradient_checkpointing_enable({"use_reentrant": False})
+    model.activation_checkpointing_enable({"use_reentrant": False})
     for how in ("cqs", "eager"):
         model.set_attn_implementation(how)
         model.zero_grad()
@@ -200,7 +204,7 @@ def test_a_static_cache_needs_no_array(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 8}
     config = transformers.MistralConfig(vocab_size=50, sliding_window=9, **sizes)
     model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="cqs").eval()
-    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    forbid_arrays(monkeypatch)
     model.generate(torch.randint(3, 50, (2, 25)), max_new_tokens=3, cache_implementation="static", disable_compile=True)
 
 
@@ -299,14 +303,14 @@ def test_offloaded_checkpoints_need_no_array(use_reentrant: bool, monkeypatch: p
     huggingface.register()
     config = transformers.GPT2Config(vocab_size=50, n_embd=16, n_layer=1, n_head=2)  # passes its mask by position
     model = transformers.AutoModel.from_config(config, attn_implementation="cqs").train()
-    model.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
-    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    model.activation_checkpointing_enable({"use_reentrant": use_reentrant})
+    forbid_arrays(monkeypatch)
     with torch.autograd.graph.save_on_cpu():
         model(torch.arange(9)[None], use_cache=False)[0].sum().backward()
 
 
 def test_compiling_a_layer_needs_no_array(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    forbid_arrays(monkeypatch)
     layer = torch.compile(lambda x, mask: (x + 1, torch.compiler.disable(carried)(mask, 4, 5)), backend="eager")
     assert layer(torch.ones(3), causal_mask())[1] == Causal()
 
@@ -338,7 +342,7 @@ def left_padded_loss(has_hook: bool = False) -> Any:
 
 
 def test_a_backward_hook_keeps_the_rule_and_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("cqs.huggingface.masks._transformers_mask")
+    forbid_arrays(monkeypatch)
     assert left_padded_loss(has_hook=True) == left_padded_loss()
     mask = causal_mask()
     assert mask.view_as(mask).cqs_mask is mask.cqs_mask  # if that is an array, all layers share it

@@ -62,7 +62,7 @@ def test_gradients_need_no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = cqs.attention_backward(out, *X, out, lse, workers=7, kernel="blockwise")
     move_to_browser(monkeypatch)
     found = cqs.attention_backward(out, *X, out, lse, workers=7, kernel="blockwise")
-    assert all(map(np.array_equal, found, expected))
+    assert all(map(np.array_equal, found, expected, strict=True))
 
 
 def test_a_progress_bar_needs_no_threads(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,6 +1,5 @@
 """Arguments of `cqs.jax.attention` that are of NumPy or have to be, and float64 that only one thread allows."""
 
-import sys
 import tracemalloc
 from typing import Any
 
@@ -70,12 +69,6 @@ def test_errors_say_that_a_mask_was_made_of_traced_values() -> None:
         jax.jit(lambda n: cqs.jax.attention(x, x, x, mask=cqs.masks.Predicate(lambda b, h, i, j: j < n)))(3)
     with pytest.raises(BackendError, match=r"JAX traces; call `cqs\.jax\.attention`"):
         jax.jit(lambda n: cqs.attention(x, x, x, mask=cqs.masks.Ranges(0, n)))(3)
-
-
-def test_jax_export_is_not_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In JAX 0.5.0, it cannot be imported without absl, which JAX does not install."""
-    monkeypatch.setitem(sys.modules, "jax.export", None)
-    assert attend(jax.numpy.asarray(X)).shape == X.shape
 
 
 def test_symbolic_shapes_are_refused_with_a_remedy_for_keras() -> None:

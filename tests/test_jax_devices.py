@@ -78,7 +78,6 @@ print("equal")
 
 
 @pytest.mark.lengthy
-@pytest.mark.skipif(not hasattr(jax, "set_mesh"), reason="this JAX has no `jax.set_mesh`")
 def test_arrays_may_be_divided_among_devices() -> None:
     run = subprocess.run([sys.executable, "-c", _SHARDED], capture_output=True, text=True, timeout=300, check=False)
     assert run.stdout == "equal\n", run.stderr[-2000:]
@@ -116,7 +115,6 @@ def test_a_traced_function_may_be_differentiated_for_other_arguments_in_between(
     assert (found == expected).all()
 
 
-@pytest.mark.skipif(not hasattr(jax, "new_ref"), reason="this JAX has no `jax.new_ref`")
 @pytest.mark.parametrize("name", ["q", "k", "bias", "sink_logits", "mask"])
 def test_a_ref_is_refused_with_how_to_read_it(name: str) -> None:
     x = jax.numpy.ones((2, 4, 4))

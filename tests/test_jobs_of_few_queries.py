@@ -89,7 +89,7 @@ def test_a_resumed_job_is_exact_and_has_the_same_bits(name: str, in_files: bool,
     options = OPTIONS[name] | {"memory": "8 MiB" if in_files else None}
     if in_files:
         inputs = [tmp_path / f"{x}.npy" for x in "qkv"]
-        list(map(np.save, inputs, arrays))
+        list(map(np.save, inputs, arrays, strict=True))
     of_tasks = {key: x for key, x in options.items() if key != "sink_logits"}
     cqs.work(*inputs, job=tmp_path / "job", tasks=range(0, 30, 2), **of_tasks)
     out = cqs.attention(*inputs, job=tmp_path / "job", on_event=events.append, **options)

@@ -145,7 +145,7 @@ def test_all_passes_are_exact(shape: Any, workers: int, way: str, rule: str, mon
     for engine in map(LocalEngine, (1, 3)):
         out, lse = cqs.attention(q, k, v, return_lse=True, engine=engine, **how)
         results.append((out, *cqs.attention_backward(dout, q, k, v, out, lse, engine=engine, **how)))
-    assert all(map(np.array_equal, *results))
+    assert all(map(np.array_equal, *results, strict=True))
     by_array = {"mask": RULES[rule](as_array(drawn(*shape))), "bias": bias}
     assert_exact(out, q, k, v, lse=lse, **by_array)
     assert_exact_gradients(results[0][1:], dout, q, k, v, **by_array)

@@ -253,7 +253,7 @@ def test_reordered_labels_of_any_kind_are_refused(labels: Any) -> None:
 def test_an_index_that_is_not_of_pandas_is_left_alone() -> None:
     class Own(xr.Index):
         @classmethod
-        def from_variables(cls, variables: Any, *, options: Any) -> "Own":
+        def from_variables(cls, variables: Any, *, options: Any) -> Own:
             return cls()
 
     x = named("bhtd").assign_coords(place=("t", [1, 2, 3])).set_xindex("place", Own)

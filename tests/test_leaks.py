@@ -77,7 +77,7 @@ def test_a_suppressed_error_has_no_frames_whatever_the_version_of_python(suppres
 
 @pytest.mark.parametrize("with_tangents", [False, True])
 def test_a_checkpoint_that_ends_with_attention_keeps_nothing(with_tangents: bool) -> None:
-    torch = pytest.importorskip("torch", "2.10")  # 2.7 leaks with any custom function that saves two results
+    torch = pytest.importorskip("torch")
     checkpoint = pytest.importorskip("torch.utils.checkpoint").checkpoint
     forward_ad = torch.autograd.forward_ad
 

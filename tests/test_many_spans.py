@@ -45,7 +45,7 @@ def check_both_passes(mask: Mask, kernel: str, workers: int) -> None:
         out, lse = cqs.attention(q, k, v, return_lse=True, kernel=kernel, **how)
         backward = "blockwise" if kernel == "numpy" else kernel
         results.append((out, *cqs.attention_backward(dout, q, k, v, out, lse, kernel=backward, **how)))
-    assert all(map(np.array_equal, *results))
+    assert all(map(np.array_equal, *results, strict=True))
     assert_exact(out, q, k, v, lse=lse, **scores)
     assert_exact_gradients(results[0][1:], dout, q, k, v, **scores)
 

@@ -53,7 +53,7 @@ def along(length: int, size: int, stride: int, dilation: int, is_causal: bool) -
 
 
 def written_out(mask: Any) -> np.ndarray:
-    axes = map(along, mask.shape, mask.kernel_size, mask.stride, mask.dilation, mask.is_causal)
+    axes = map(along, mask.shape, mask.kernel_size, mask.stride, mask.dilation, mask.is_causal, strict=True)
     return np.pad(reduce(np.kron, axes), (mask.n_before, mask.n_after), constant_values=True)
 
 

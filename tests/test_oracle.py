@@ -27,7 +27,7 @@ def by_hand(q: np.ndarray, k: np.ndarray, v: np.ndarray, scale: float, mask: Mas
     for h, t in np.ndindex(H, T):
         g = h * G // H
         seen = [s for s in range(S) if mask.count(range(t, t + 1), range(s, s + 1))]
-        scores = [scale * math.fsum(map(float.__mul__, q[h, t].tolist(), k[g, s].tolist())) for s in seen]
+        scores = [scale * math.fsum(map(float.__mul__, q[h, t].tolist(), k[g, s].tolist(), strict=True)) for s in seen]
         weights = [math.exp(score) for score in scores]
         if seen:
             lse[h, t] = math.log(math.fsum(weights))

@@ -335,6 +335,6 @@ def test_a_subclass_of_tensors_is_not_asked_for_its_array(options: dict[str, Any
     for x in (plain, plain.as_subclass(MetaTensor)):
         torch.manual_seed(0)
         results.append(with_gradients(ours(x, x, x, **options), [plain]))
-    assert all(map(torch.equal, *results))
+    assert all(map(torch.equal, *results, strict=True))
     with pytest.raises(ShapeError, match="add a heads axis, `x"):
         cqs.autograd.attention(x[0], x[0], x[0])

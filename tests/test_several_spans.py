@@ -95,7 +95,7 @@ def test_results_are_exact_for_any_threads_without_asking_block_by_block(
         how: dict[str, Any] = {"mask": mask, "workers": workers, "engine": LocalEngine(threads), "kernel": "numba"}
         out, lse = cqs.attention(q, k, v, return_lse=True, **how)
         results.append((out, *cqs.attention_backward(dout, q, k, v, out, lse, **how)))
-    assert all(map(np.array_equal, *results))
+    assert all(map(np.array_equal, *results, strict=True))
     assert_exact(out, q, k, v, mask=mask, lse=lse)
     assert_exact_gradients(results[0][1:], dout, q, k, v, mask=mask)
 

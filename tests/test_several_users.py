@@ -208,7 +208,7 @@ def share_with_alice(path: Path, name: str = ACCESS, of_group: int = 0) -> bytes
     entries = [(0x1, 7, -1), (0x2, 7, ALICE), (0x4, of_group, -1), (0x10, 7, -1), (0x20, 0, -1)]
     try:
         os.setxattr(path, name, struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("needs access control lists")
     return os.getxattr(path, name)
 

@@ -54,7 +54,7 @@ def test_gradients_are_those_of_the_formula(workers: int, name: str, monkeypatch
         bias[h, i, j] = of_pairs(table, h, i, j)
     plain = (q @ k.mT / 2 + bias).softmax(-1) @ v
     torch.testing.assert_close(*(torch.autograd.grad(x, table, dout)[0] for x in (out, plain)), rtol=0, atol=1e-11)
-    assert name in OTHERS or torch.__version__ < "2.10" or max(sizes) <= table.numel() / 8
+    assert name in OTHERS or max(sizes) <= table.numel() / 8
 
 
 def in_a_checkpoint(x: Any, h: int, i: Any, j: Any) -> Any:

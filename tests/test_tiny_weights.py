@@ -59,7 +59,8 @@ def test_the_matrices_of_a_stack_do_not_affect_each_other(value: float) -> None:
     weights, values = drawn(3, 40, 64), drawn(3, 64, 8)
     weights[0], weights[1, 1], weights[2, :, ::2], values[2] = 1e-42, 1e-42, 1e-42, value
     with np.errstate(all="ignore"):
-        np.testing.assert_array_equal(lifted_product(weights, values), list(map(lifted_product, weights, values)))
+        one_by_one = list(map(lifted_product, weights, values, strict=True))
+        np.testing.assert_array_equal(lifted_product(weights, values), one_by_one)
 
 
 @pytest.mark.parametrize("kernel", ["numpy", "blockwise"])

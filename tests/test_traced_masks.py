@@ -54,7 +54,7 @@ each_mask = pytest.mark.parametrize("made", MASKS.values(), ids=MASKS)
 
 @pytest.fixture
 def torch() -> Iterator[Any]:
-    torch = pytest.importorskip("torch", "2.10")
+    torch = pytest.importorskip("torch")
     yield torch
     torch.compiler.reset()
 

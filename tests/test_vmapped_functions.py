@@ -85,7 +85,7 @@ def test_gradients_of_what_they_use() -> None:
     torch.testing.assert_close(by_function, by_bias, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.filterwarnings("ignore:Bitwise inversion")  # Python itself warns since 3.12
+@pytest.mark.filterwarnings("ignore:Bitwise inversion")  # Python itself warns
 def test_arrays_get_an_error_instead_of_the_negation_of_a_bool() -> None:
     message = r"`score_mod` must not use `~` on comparisons of `b` or `h`.*write `h != 0` for `~\(h == 0\)`"
     with pytest.raises(OptionError, match=message):

@@ -89,7 +89,7 @@ def _windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "open", open_file)
     monkeypatch.setattr(os, "fsync", sync_written)
     monkeypatch.setattr(shutil, "_use_fd_functions", False)
-    monkeypatch.setattr(shutil, "_rmtree_impl", shutil._rmtree_unsafe, raising=False)  # since Python 3.13
+    monkeypatch.setattr(shutil, "_rmtree_impl", shutil._rmtree_unsafe)
     monkeypatch.setitem(sys.modules, "msvcrt", SimpleNamespace(LK_NBLCK=2, locking=lock))
     for module in ("files", "unfinished"):
         monkeypatch.setattr(f"cqs.sources.{module}._IS_WINDOWS", True)

@@ -55,12 +55,12 @@ class Options:
     n_together: int = 1
     n_mapped: int = 0
 
-    def asking(self, asked: "Inputs | Direction") -> Self:
+    def asking(self, asked: Inputs | Direction) -> Self:
         """Return the options of a pass for gradients, given whether each input needs one."""
         dk, dv, sinks, bias = map(bool, (asked.k, asked.v, asked.sink_logits, asked.bias))
         return replace(self, asks_dk=dk, asks_dv=dv, asks_sinks=sinks, asks_bias=bias)
 
-    def of_pass(self, x: "Inputs") -> tuple[Changing, dict[str, Any]]:
+    def of_pass(self, x: Inputs) -> tuple[Changing, dict[str, Any]]:
         """Return the arguments of a pass beside q, k and v."""
         arguments = Changing(x.mask, x.sink_logits, x.bias, self.is_relative), self.keywords
         return arguments if self.dropout is None else self.dropout.applied(x.seed, x.q, x.k, *arguments, self.n_mapped)

@@ -69,7 +69,7 @@ class CapturingMod(Capturing):
         self.function, self.tensors, self._turn = function, tuple(tensors), turn
         self.leaves = tuple(x.detach().requires_grad_() for x in self.tensors)
 
-    def anew(self) -> "CapturingMod":
+    def anew(self) -> CapturingMod:
         """Return the same with other leaves."""
         return CapturingMod(self.function, self.tensors, self._turn)
 

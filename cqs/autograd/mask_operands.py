@@ -55,7 +55,7 @@ def _without_numpy(x: Any) -> Any:
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]  # PyTorch 2.10 would trace it as True
 def _may_be_exported() -> bool:
-    return not hasattr(torch.compiler, "is_exporting") or torch.compiler.is_exporting()
+    return torch.compiler.is_exporting()
 
 
 def kept_for_backward(array: Array) -> Array:

@@ -17,7 +17,7 @@ from cqs.autograd.arguments import Inputs
 from cqs.autograd.dropout import by_two_calls
 from cqs.autograd.mask_operands import as_operands, from_operands, n_tensors
 from cqs.autograd.passes import Changing, Dropout, backward, forward, rest_of
-from cqs.autograd.vmap import MappableFunction
+from cqs.autograd.vmap import MappableFunction, entry_by_entry
 from cqs.backend.arrays import may_have_derivative
 from cqs.backend.dlpack import in_autocast
 from cqs.checks import is_distributed
@@ -35,14 +35,14 @@ _MOST_TENSORS = 8  # in a `Mask`; each is an argument, since `torch.vmap` cannot
 _ARGUMENTS = "Tensor? mask, Tensor? sink_logits, Tensor? bias, Tensor? seed, SymInt[] whole, float[] real, str options"
 _ARGUMENTS += "".join(f", Tensor? in_mask_{n}" for n in range(_MOST_TENSORS))
 # A CUDA graph cannot hold what the host does during a call: it reads masks, and uploads parts of them
-_TAGS: dict[str, Any] = {"tags": (torch.Tag.cudagraph_unsafe,)} if hasattr(torch.Tag, "cudagraph_unsafe") else {}
+_TAGS = (torch.Tag.cudagraph_unsafe,)
 
 
 @torch.library.custom_op(
     "cqs::attention",
     mutates_args=(),
     schema=f"(Tensor q, Tensor k, Tensor v, {_ARGUMENTS}) -> (Tensor, Tensor)",
-    **_TAGS,
+    tags=_TAGS,
 )
 def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Array]:
     """Compute output and log-sum-exp, in the dtype of sums."""
@@ -55,7 +55,7 @@ def attention(q: Array, k: Array, v: Array, *arguments: Any) -> tuple[Array, Arr
     mutates_args=(),
     schema=f"(Tensor dout, Tensor dlse, Tensor q, Tensor k, Tensor v, Tensor out, Tensor lse, {_ARGUMENTS}, "
     "bool asks_dk, bool asks_dv, bool asks_sinks, bool asks_bias) -> Tensor[]",
-    **_TAGS,
+    tags=_TAGS,
 )
 def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]:
     """Compute the gradients of q, and those of k and v, sink logits and bias that are asked for."""
@@ -68,7 +68,10 @@ def attention_backward(dout: Array, dlse: Array, *arguments: Any) -> list[Array]
 
 
 @torch.library.custom_op(
-    "cqs::rounding_errors", mutates_args=(), schema=f"(Tensor lse, Tensor q, Tensor k, {_ARGUMENTS}) -> Tensor", **_TAGS
+    "cqs::rounding_errors",
+    mutates_args=(),
+    schema=f"(Tensor lse, Tensor q, Tensor k, {_ARGUMENTS}) -> Tensor",
+    tags=_TAGS,
 )
 def rounding_errors(lse: Array, q: Array, k: Array, *arguments: Any) -> Array:
     """Compute the rounding errors of a log-sum-exp, which have no gradient."""
@@ -126,6 +129,13 @@ def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
 
 attention.register_autograd(partial(_gradients, attention_backward), setup_context=_save)
 attention_backward.register_autograd(_refuse_derivative)
+attention.register_vmap(partial(entry_by_entry, attention))  # PyTorch would do the same, but warn that it is slow
+
+
+@rounding_errors.register_vmap
+def _(info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Array, int]:
+    (errors,), axis = entry_by_entry(lambda *entry: (rounding_errors(*entry),), info, axes, *arguments)
+    return errors, axis
 
 
 class _Backward(MappableFunction):

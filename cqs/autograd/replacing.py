@@ -76,11 +76,9 @@ def replace_sdpa(
         "strategy": strategy,
         "backend": backend,
     }
-    traces_modes = torch.__version__ >= "2.10"  # older compilers may not be able to ask for them
 
     def replacement(*arguments: Any, **named: Any) -> Any:  # not a `partial`: `torch.compile` asks for its name
-        sees_modes = traces_modes or not torch.compiler.is_compiling()
-        if sees_modes and _is_under_mode(torch, *arguments, *named.values()):
+        if _is_under_mode(torch, *arguments, *named.values()):
             return torch.overrides.handle_torch_function(replacement, (), *arguments, **named)
         return scaled_dot_product_attention(*arguments, **(options | named))
 
@@ -88,11 +86,10 @@ def replace_sdpa(
     undo = _Once()
     _add(torch, replacement)
     undo.callback(_remove, torch, replacement)
-    settings: Any = getattr(torch.compiler, "config", None)
-    if hasattr(settings, "cache_key_tag"):  # not in old versions
-        tag = f" cqs {options}"
-        settings.cache_key_tag += tag
-        undo.callback(lambda: setattr(settings, "cache_key_tag", "".join(settings.cache_key_tag.rsplit(tag, 1))))
+    settings: Any = torch.compiler.config
+    tag = f" cqs {options}"
+    settings.cache_key_tag += tag
+    undo.callback(lambda: setattr(settings, "cache_key_tag", "".join(settings.cache_key_tag.rsplit(tag, 1))))
     return undo
 
 

@@ -3,7 +3,7 @@
 Each call costs some milliseconds of Python. So small entries are computed together, along one more batch axis.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -26,6 +26,16 @@ _BATCH_BYTES = 16 << 20  # of the inputs and outputs of entries that share a cal
 Results = tuple[Array | None, ...]
 
 
+def entry_by_entry(apply: Callable[..., Any], info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Results, int]:
+    """Apply a function to each entry along the mapped axes of its tensors, and stack its results."""
+    pairs = list(zip(arguments, axes, strict=True))
+    if info.batch_size == 0:  # one entry of zeros shows the shapes
+        zeros = (x.sum(axis, dtype=x.dtype) if isinstance(axis, int) else x for x, axis in pairs)
+        return tuple(None if x is None else x[None][:0] for x in apply(*zeros)), 0
+    entries = (x.unbind(axis) if isinstance(axis, int) else [x] * info.batch_size for x, axis in pairs)
+    return _joined(torch.stack, map(apply, *entries, strict=True)), 0
+
+
 class MappableFunction(torch.autograd.Function):
     """A function that saves nothing, and is applied to one entry after the other under `torch.vmap`."""
 
@@ -41,13 +51,8 @@ class MappableFunction(torch.autograd.Function):
 
     @classmethod
     def vmap(cls, info: Any, axes: tuple[Any, ...], *arguments: Any) -> tuple[Results, int]:
-        """Apply the function to each entry along the mapped axes of its tensors, and stack the results."""
-        apply, pairs = cls.of, list(zip(arguments, axes, strict=True))
-        if info.batch_size == 0:  # one entry of zeros shows the shapes
-            zeros = (x.sum(axis, dtype=x.dtype) if isinstance(axis, int) else x for x, axis in pairs)
-            return tuple(None if x is None else x[None][:0] for x in apply(*zeros)), 0
-        entries = (x.unbind(axis) if isinstance(axis, int) else [x] * info.batch_size for x, axis in pairs)
-        return _joined(torch.stack, map(apply, *entries)), 0
+        """Apply the function to each entry."""
+        return entry_by_entry(cls.of, info, axes, *arguments)
 
 
 class BatchingFunction(MappableFunction):
@@ -63,7 +68,7 @@ class BatchingFunction(MappableFunction):
         options = replace(options, n_together=left, n_mapped=options.n_mapped + 1, by_tokens=False)
         sizes = [min(size, n - start) for start in range(0, n, size)]
         parts = (_parts(x, axis, sizes) for x, axis in zip(others, axes[1:], strict=True))
-        return _joined(torch.cat, map(partial(cls.of, options), *parts)), 0
+        return _joined(torch.cat, map(partial(cls.of, options), *parts, strict=True)), 0
 
 
 def batchable(options: Options, inputs: Inputs, problem: AttentionProblem) -> tuple[Options, Inputs]:

@@ -64,7 +64,6 @@ _OUT_OF_MEMORY = (
     "DefaultCPUAllocator: can't allocate memory",  # torch, on Linux and macOS
     "DefaultCPUAllocator: not enough memory",  # on Windows
     "CUDA error: out of memory",  # torch, for memory that is not from its allocator
-    "CUDA out of memory",  # torch before 2.5, which has no `torch.OutOfMemoryError`
     "cudaErrorMemoryAllocation",  # CUDA's runtime: pinned memory, events, streams
     "CUDA_ERROR_OUT_OF_MEMORY",  # CUDA's driver: modules
     "CUBLAS_STATUS_ALLOC_FAILED",
@@ -93,7 +92,7 @@ def namespace_of(**arrays: Array) -> Namespace:
             refuse_units(name, array)
         try:
             xp, place = _namespace(array), None if is_jax_array(array) else device(array)  # JAX moves arrays itself
-        except (TypeError, AttributeError):  # arrays of MLX have a namespace, but no device
+        except TypeError, AttributeError:  # arrays of MLX have a namespace, but no device
             refuse_ref(name, array)
             rule = "be an array of a library with the array API and `device` (NumPy, CuPy, torch, ...)"
             remedy = f"convert it, as in `{'x.toarray()' if hasattr(array, 'toarray') else 'np.asarray(x)'}`"

@@ -18,7 +18,7 @@ from cqs.locks import new_lock
 __all__ = ["BlasLibrary", "blas_libraries", "is_inside", "leave_all", "limited_in_this_thread", "single_threaded_blas"]
 
 _lock = new_lock()
-_users: set["_Entries"] = set()
+_users: set[_Entries] = set()
 _limited: list[tuple[Any, int]] = []  # libraries whose limit was changed, and what it was
 
 

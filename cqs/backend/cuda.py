@@ -89,7 +89,7 @@ class CudaDevice:
             return min(free, max(int(pool.get_limit() - pool.used_bytes()), 0)) if pool.get_limit() else free
 
     @contextmanager
-    def opened(self, memory: int | None = None) -> Iterator["CudaSession"]:
+    def opened(self, memory: int | None = None) -> Iterator[CudaSession]:
         """Make the GPU current in this thread, with its own streams and memory pool. See `cqs.backend.Device`."""
         cupy = import_cupy()
         load_libraries()
@@ -187,11 +187,11 @@ class CudaSession:
             copy.set(np.ascontiguousarray(array), stream=self.computing)
         return copy
 
-    def slot(self, size: int) -> "_Slot":
+    def slot(self, size: int) -> _Slot:
         """Allocate a slot."""
         return _Slot(self, size)
 
-    def download(self, array: Array) -> "_Download":
+    def download(self, array: Array) -> _Download:
         """Start to copy an array back to the host."""
         download = _Download(self, self.cupy.ascontiguousarray(array))
         self._downloads.append(download)
@@ -242,15 +242,15 @@ class CudaSession:
                     runtime.memcpyAsync(target, buffer.address, part.nbytes, kind, self.copying_in.ptr)
             target += part.nbytes
 
-    def next_out(self) -> "_Buffer | None":
+    def next_out(self) -> _Buffer | None:
         """Return a free pinned buffer for a download, or None if all are in use."""
         return self._out.taken()
 
-    def copied_out(self, buffer: "_Buffer") -> None:
+    def copied_out(self, buffer: _Buffer) -> None:
         """Make a buffer from `next_out` available again."""
         self._out.give_back(buffer)
 
-    def finish_until(self, last: "_Download") -> None:
+    def finish_until(self, last: _Download) -> None:
         """Complete downloads in order, up to and including `last`."""
         while any(download is last for download in self._downloads):
             self._downloads.popleft().complete()

@@ -237,7 +237,7 @@ def _alias(tensor: Array) -> Array:
         raise BufferError("it has no memory inside `torch.func.functionalize`")
     if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or may_have_derivative(tensor):
         return tensor  # which may have no memory of its own
-    if tensor._is_zerotensor():  # which `numpy()` does not notice in PyTorch 2.7
+    if tensor._is_zerotensor():  # which has no memory
         raise BufferError("it stands for zeros, and has no memory until it is cloned")
     if tensor.is_neg() or tensor.is_conj():  # DLPack would lose these marks
         return tensor

@@ -50,7 +50,7 @@ class HostDevice:
         return self.memory
 
     @contextmanager
-    def opened(self, memory: int | None = None) -> Iterator["HostSession"]:
+    def opened(self, memory: int | None = None) -> Iterator[HostSession]:
         """Open the device. See `cqs.backend.Device`."""
         yield HostSession(self.xp, self.device, self.name)
 
@@ -69,11 +69,11 @@ class HostSession:
         with self.spent("copy in", array.nbytes):
             return self.xp.asarray(np.array(array), device=self.device)
 
-    def slot(self, size: int) -> "HostSlot":
+    def slot(self, size: int) -> HostSlot:
         """Allocate a slot."""
         return HostSlot(self, size)
 
-    def download(self, array: Array) -> "HostDownload":
+    def download(self, array: Array) -> HostDownload:
         """Copy an array."""
         host_array = on_host(array)
         with self.spent("copy out", host_array.nbytes):

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -17,12 +17,11 @@ from cqs.signals import interrupt_behind
 
 __all__ = ["delayed_interrupts", "restoring_settings"]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _ACTION_BYTES = 512  # more than any system's `struct sigaction`, which is only handed back
 
 
-def restoring_settings(function: Function) -> Function:
+def restoring_settings[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a function, so that after an exception, the settings of NumPy, AMX, BLAS and autograd are as before.
 
     `with` is not enough: an interrupt in `__enter__` or `__exit__` skips the rest of it. If an interrupt was taken for

@@ -1,7 +1,7 @@
 """Arrays of JAX on meshes of devices."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 from cqs.types import Array
@@ -14,10 +14,7 @@ def outside_of_tracing() -> Iterator[None]:
     """Let functions of JAX compute at once, and on one device, also inside `jax.jit` and `jax.shard_map`."""
     import jax
 
-    with ExitStack() as stack:
-        if hasattr(jax.sharding, "use_abstract_mesh"):
-            stack.enter_context(jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())))
-        stack.enter_context(jax.ensure_compile_time_eval())
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())), jax.ensure_compile_time_eval():
         yield
 
 
@@ -36,7 +33,7 @@ def axes_of(arrays: Any) -> frozenset[str]:
     """Return the mesh axes of `jax.shard_map` over which any of the arrays varies."""
     import jax
 
-    kinds = [jax.typeof(x) for x in jax.tree.leaves(arrays)] if hasattr(jax, "shard_map") else []
+    kinds = [jax.typeof(x) for x in jax.tree.leaves(arrays)]
     types = [getattr(kind, "manual_axis_type", None) for kind in kinds]  # since JAX 0.10; before, `vma` of the type
     return frozenset().union(
         *(t.varying if t else getattr(kind, "vma", ()) for t, kind in zip(types, kinds, strict=True))

@@ -28,7 +28,7 @@ class Modes(NamedTuple):
     may_use_amx: bool
 
     @classmethod
-    def of_this_thread(cls) -> "Modes":
+    def of_this_thread(cls) -> Modes:
         """Return the current modes. A library that another thread is still importing has none."""
         is_inference = getattr(sys.modules.get("torch"), "is_inference_mode_enabled", bool)()
         has_x64 = getattr(getattr(sys.modules.get("jax"), "config", None), "jax_enable_x64", None)
@@ -48,5 +48,5 @@ class Modes(NamedTuple):
 
 
 def hooks_of_saved_tensors(torch: Any) -> tuple[object, object] | None:
-    """Return the hooks that pack and unpack this thread's saved tensors, if any. Older versions do not tell."""
+    """Return the hooks that pack and unpack this thread's saved tensors, if any."""
     return getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)(True)

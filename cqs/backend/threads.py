@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from cqs.backend.arrays import plain_arithmetic
 from cqs.backend.blas import limited_in_this_thread, single_threaded_blas
@@ -30,8 +30,6 @@ __all__ = [
     "stopped_by",
     "watched_by",
 ]
-
-Item = TypeVar("Item")
 
 
 class Stopped(BaseException):
@@ -103,7 +101,7 @@ class Threads:
         self.users: set[object] = set()  # of `compute_threads`
         self.has_failed = False
 
-    def share(
+    def share[Item](
         self, items: Sequence[Item], work: Callable[[Item, Workspace], None], n_threads: int, most: int = 0
     ) -> None:
         """Call `work` on every item, on up to `n_threads` threads at once, each with its own workspace.
@@ -175,11 +173,11 @@ class Threads:
             self._helpers.size = max(self._helpers.size, n_threads - 1, 1)  # the caller is one of the threads
         return self._helpers
 
-    def _help(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None], modes: Modes) -> None:
+    def _help[Item](self, queue: _Queue[Item], work: Callable[[Item, Workspace], None], modes: Modes) -> None:
         with limited_in_this_thread(), plain_arithmetic(), modes.entered():
             self._loop(queue, work)
 
-    def _loop(self, queue: "_Queue[Item]", work: Callable[[Item, Workspace], None]) -> None:
+    def _loop[Item](self, queue: _Queue[Item], work: Callable[[Item, Workspace], None]) -> None:
         try:
             space = self._spare.pop()
         except IndexError:
@@ -247,7 +245,7 @@ def _started(helpers: list[_Helper]) -> Iterator[_Helper]:
             yield helper
 
 
-class _Queue(Iterator[Item], Generic[Item]):
+class _Queue[Item](Iterator[Item]):
     """An iterator that several threads may use at the same time."""
 
     def __init__(self, items: Sequence[Item]) -> None:

@@ -67,7 +67,7 @@ def may_overlap(a: Array, b: Array) -> bool:
     if views[0] is None or views[1] is None:
         return a is b
     try:
-        return bool(np.shares_memory(*views, max_work=10_000))  # type: ignore[arg-type]
+        return bool(np.shares_memory(*views, max_work=10_000))
     except np.exceptions.TooHardError:
         return True
 
@@ -90,7 +90,7 @@ def _where(array: Array) -> npt.NDArray[Any] | None:
             strides = sycl["strides"] and tuple(n * size for n in sycl["strides"])
             return _at(sycl["data"][0] + sycl["offset"] * size, sycl["shape"], strides, size)
         return np.from_dlpack(array)
-    except (AttributeError, BufferError, RuntimeError, TypeError, ValueError):
+    except AttributeError, BufferError, RuntimeError, TypeError, ValueError:
         return None
 
 

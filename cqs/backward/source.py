@@ -89,12 +89,12 @@ class GradientSource:
         """Return some keys and values."""
         return self.inputs.keys(group, heads)
 
-    def with_rows(self, dlse: Array | None, rest: Array | None) -> "GradientSource":
+    def with_rows(self, dlse: Array | None, rest: Array | None) -> GradientSource:
         """Return a source that has these arrays, `(*B, H, T)`."""
         dlse, rest = (None if x is None else ArrayInput(x[..., None]) for x in (dlse, rest))
         return replace(self, dlse=dlse, rest=rest)
 
-    def for_task(self, task: Task) -> "GradientSource":
+    def for_task(self, task: Task) -> GradientSource:
         """Return a source with only what a task reads."""
         out, dout, lse = (rows_of_task(x, task) for x in (self.out, self.dout, self.lse))
         dlse, rest = (None if x is None else rows_of_task(x, task) for x in (self.dlse, self.rest))

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from itertools import product
 from math import prod
-from typing import TypeVar
 
 from cqs.backend.allocation import empty
 from cqs.backend.arrays import namespace_of, plain_arithmetic
@@ -21,7 +20,6 @@ from cqs.types import Array
 
 __all__ = ["captured_of", "differentiate_stacks", "for_each_stack", "for_stacks_of_key_heads", "has_stacks", "share"]
 
-Item = TypeVar("Item")
 Add = Callable[[Stack, Stack, Array | None, Workspace], None]
 
 _ITEMS_OF_A_THREAD = 2
@@ -132,7 +130,7 @@ def captured_of(region: Region) -> CapturedSums | None:
     return None if region.scores is None else region.scores.captured
 
 
-def share(
+def share[Item](
     items: list[Item], work: Callable[[Item, Workspace], None], threads: int, captured: CapturedSums | None
 ) -> None:
     """Share items between threads. Each head has whole gradients of captured tensors, so few are computed in a row."""

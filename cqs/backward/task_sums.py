@@ -40,7 +40,7 @@ class TaskSums:
     ) -> None:
         self._heads, self._shape, self._dtype = task.heads, bias, dtype
         self.queries: list[Array] = []
-        self.keys = {group: KeyChunk(*map(self._sums_for, chunk, wanted)) for group, chunk in keys.items()}
+        self.keys = {group: KeyChunk(*map(self._sums_for, chunk, wanted, strict=True)) for group, chunk in keys.items()}
         self.bias: list[Array] = []
 
     def _sums_for(self, x: Array, is_wanted: bool) -> Array:

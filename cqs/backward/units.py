@@ -55,7 +55,7 @@ class Sharing(NamedTuple):
 class Turn:
     """The right to add to the gradients of a key head, which comes when the turn `before` has ended."""
 
-    def __init__(self, before: "Turn | None", is_last_head: bool) -> None:
+    def __init__(self, before: Turn | None, is_last_head: bool) -> None:
         self._open: Lock = Lock()  # unlike an `Event`, it has no inner lock that Ctrl-C could leave held
         self._open.acquire()
         self._before = Lock() if before is None else before._open

@@ -194,7 +194,7 @@ def _facts() -> Facts:
 def _has_amx() -> bool:
     try:
         from llvmlite import binding  # Numba depends on it
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return False
     return bool(binding.get_host_cpu_features().get("amx-bf16"))
 

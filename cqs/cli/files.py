@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tokenize import TokenError
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +40,7 @@ __all__ = [
     "refuse_unfinished",
 ]
 
-FileInput: TypeAlias = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
+type FileInput = str | npt.NDArray[Any]  # a path, which is read in slices, or an array
 
 _BEYOND_THE_END = 8  # "not enough memory", the error of Windows for a map that is longer than its file
 # errors that NumPy and `zipfile` raise when they read a damaged file
@@ -192,7 +192,7 @@ def _refuse_missing(name: str, path: str) -> None:
         raise OptionError.of(
             name, "be a file that may be read", f"{shown}: {error.strerror}", "ask its owner"
         ) from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         remedy = "check its name" if os.path.isabs(path) else f"there is none of that name in {os.getcwd()}"
         raise OptionError.of(name, "be a file that exists", shown, remedy) from None
     refuse_pipe(name, path)

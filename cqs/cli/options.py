@@ -81,7 +81,7 @@ def tasks(text: str) -> slice | list[int]:
             return [index for part in text.split(",") for index in _span(part)]
         chosen = slice(*(int(part) if part else None for part in parts))
         range(1)[chosen]  # raises ValueError if the step is 0
-    except (ValueError, TypeError, argparse.ArgumentTypeError):
+    except ValueError, TypeError, argparse.ArgumentTypeError:
         raise argparse.ArgumentTypeError(
             f"must be numbers such as 4,7 or a slice such as 3::64, got {text!r}"
         ) from None

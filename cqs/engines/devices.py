@@ -71,7 +71,7 @@ class DeviceEngine:
         else:
             self._run_on_all(drawn, worker, accept)
 
-    def _run_on_all(self, drawn: "_Drawn", worker: Worker, accept: Accept) -> None:
+    def _run_on_all(self, drawn: _Drawn, worker: Worker, accept: Accept) -> None:
         """Run the tasks on several devices, each with its own thread, and pass on results in the plan's order."""
         turns, stop = Turns(accept, drawn.tasks, _most_waiting(drawn.plan) * len(self.devices)), threading.Event()
         failures: list[BaseException] = []
@@ -107,13 +107,13 @@ class DeviceEngine:
         if failures:
             raise failures[0]
 
-    def _run_on(self, device: Device, name: str, drawn: "_Drawn", worker: Worker, pass_on: Accept) -> None:
+    def _run_on(self, device: Device, name: str, drawn: _Drawn, worker: Worker, pass_on: Accept) -> None:
         """Run the tasks that one device draws. Its events carry `name`, which is unique in this run."""
         with device.opened(drawn.plan.setting.memory) as session:
             self._run_in(session, device, name, drawn, worker, pass_on)  # nothing on the device outlives this call
 
     def _run_in(
-        self, session: Session, device: Device, name: str, drawn: "_Drawn", worker: Worker, pass_on: Accept
+        self, session: Session, device: Device, name: str, drawn: _Drawn, worker: Worker, pass_on: Accept
     ) -> None:
         plan, share = drawn.plan, drawn.share()
         with ExitStack() as reading:
@@ -189,7 +189,7 @@ class _Return:
     downloads: tuple[tuple[Download, ...], ...]  # for each partial: out, lse and, if present, rest
 
     @classmethod
-    def of(cls, result: TaskResult, session: Session, dtype: DType) -> "_Return":
+    def of(cls, result: TaskResult, session: Session, dtype: DType) -> _Return:
         astype = session.xp.astype
         parts = ((astype(p.out, dtype, copy=False), p.lse, p.rest) for p in result.partials)
         downloads = tuple(tuple(session.download(x) for x in part if x is not None) for part in parts)
@@ -234,7 +234,7 @@ class _Drawn:
         with self._lock:
             self.is_closed = True
 
-    def share(self) -> "_Share":
+    def share(self) -> _Share:
         """Return the tasks of one device, which are drawn lazily."""
         return _Share(self)
 

@@ -184,7 +184,7 @@ class ExecutorEngine:
         if not has_method(self.executor, "submit"):
             rule, remedy = "be a `concurrent.futures.Executor`", "as in `ExecutorEngine(ThreadPoolExecutor(4))`"
             raise OptionError.of("executor", rule, repr(self.executor), remedy)
-        module = sys.modules.get("concurrent.futures.interpreter")  # since Python 3.14
+        module = sys.modules.get("concurrent.futures.interpreter")  # imported by whoever has made such a pool
         if module is not None and isinstance(self.executor, module.InterpreterPoolExecutor):
             rule, remedy = "not use subinterpreters, which cannot import NumPy", "use a pool of threads or processes"
             raise OptionError.of("executor", rule, type(self.executor).__name__, remedy)
@@ -323,7 +323,7 @@ def _run_on_own_threads(
     return _Outcome(replace(result, events=tuple(events)), warning)
 
 
-def as_engine(engine: "Engine | Executor | None", q: Any = None) -> Engine:
+def as_engine(engine: Engine | Executor | None, q: Any = None) -> Engine:
     """Return the engine for an `engine=` argument of a call with these queries, as the caller gave them.
 
     None means a `LocalEngine`, which has as many threads as PyTorch if the queries are its tensor. A Dask client means

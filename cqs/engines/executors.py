@@ -6,18 +6,17 @@ from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from copy import copy
 from pickle import PicklingError
-from typing import Any, TypeVar
+from typing import Any
 
 from cqs.errors import OptionError
 
 __all__ = ["explained_pickling", "has_method", "n_workers_of", "result_of"]
 
-Result = TypeVar("Result")
 
 _UNPICKLABLE = "(?i)(can't|cannot|could not) (pickle|get local object|get attribute)"
 
 
-def result_of(future: Future[Result], executor: Executor) -> Result:
+def result_of[Result](future: Future[Result], executor: Executor) -> Result:
     """Wait for a result. Dask keeps the error of a task, so a copy is raised: its traceback holds the inputs."""
     try:
         return future.result()

@@ -54,11 +54,11 @@ class Calling(IntEnum):
         return self >= Calling.PAIRS
 
     @property
-    def by_pair(self) -> "Calling":
+    def by_pair(self) -> Calling:
         """The way that asks about each pair alone, with the same kind of `b` and `h`."""
         return Calling.PAIRS if self.gives_ints else Calling.PAIRS_OF_ONLY_TENSORS
 
-    def and_later(self) -> list["Calling"]:
+    def and_later(self) -> list[Calling]:
         """Return this way, and those that are tried after it."""
         return [other for other in Calling if other >= self]
 

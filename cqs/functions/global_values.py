@@ -35,7 +35,7 @@ class _Sample(NamedTuple):
     text: str
     numbers: tuple[float, ...] = ()
 
-    def is_like(self, other: "_Sample") -> bool:
+    def is_like(self, other: _Sample) -> bool:
         """Whether both may be of the same value."""
         if self.text != other.text:
             return False

@@ -26,7 +26,7 @@ def mixes_libraries(function: Callable[..., Any], arguments: Iterable[Any]) -> b
     return _raises(_Unmixed, function, arguments)
 
 
-def _raises(kind: type["_Watched"], function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
+def _raises(kind: type[_Watched], function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
     try:
         function(*(kind.of(x.copy()) if isinstance(x, np.ndarray) else x for x in arguments))
     except Exception as error:

@@ -60,7 +60,7 @@ def takes(function: Callable[..., Any], n: int) -> bool:
     """
     try:
         signature = _signature(function)
-    except (TypeError, ValueError):  # true of many functions written in C
+    except TypeError, ValueError:  # true of many functions written in C
         return True
     try:
         signature.bind(*range(n))

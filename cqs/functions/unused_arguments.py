@@ -15,7 +15,6 @@ from typing import Any
 __all__ = ["uses_argument"]
 
 _MOST_DEPTH = 8  # of calls that are followed, which may be recursive
-_PLACEHOLDER = getattr(functools, "Placeholder", object())  # since Python 3.14
 _REFLECTIVE = {"locals", "vars", "eval", "evaluate", "re_evaluate", "exec", "dir", "f_locals"}
 _JOINING = {("torch.nn.attention.flex_attention", "mask_mods"), ("transformers.masking_utils", "mask_functions")}
 _OTHER_USE = None, 0  # in place of a function that gets the argument, and its position there
@@ -32,7 +31,7 @@ def uses_argument(function: Any, position: int, depth: int = _MOST_DEPTH) -> boo
     >>> [uses_argument(lambda b, h, i, j: causal(b, h, i + 5, j), position) for position in (0, 1)]
     [True, False]
     """
-    if type(function) is functools.partial and not any(x is _PLACEHOLDER for x in function.args):
+    if type(function) is functools.partial and not any(x is functools.Placeholder for x in function.args):
         return uses_argument(function.func, position + len(function.args), depth)
     if type(function) is MethodType:
         return uses_argument(function.__func__, position + 1, depth)

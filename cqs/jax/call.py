@@ -140,7 +140,7 @@ def _check_array(name: str, x: Any) -> None:
     refuse_ref(name, x)
     if not is_of_jax(x):
         raise BackendError.of(name, "be an array of JAX", type(x).__name__, "for others there is `cqs.attention`")
-    if not all(isinstance(n, int | np.integer) for n in x.shape):  # in JAX 0.5.0, `jax.export` needs another package
+    if not all(isinstance(n, int | np.integer) for n in x.shape):
         remedy = "trace it with numbers; in Keras, give the layer a method `compute_output_shape`"
         raise ShapeError.of(name, "have axes of known lengths", f"the symbolic shape {x.shape}", remedy)
 
@@ -167,8 +167,6 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
     """Refuse a `Predicate` that computes on a mesh, if the call runs on one: it would wait for its own callback."""
     import jax
 
-    if not hasattr(jax, "set_mesh"):
-        return
     meshes = jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)
     if all(mesh.size <= 1 for mesh in meshes):
         return

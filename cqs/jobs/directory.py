@@ -93,7 +93,7 @@ class JobDirectory:
                 time.sleep(0.01)
                 text = self._manifest.read_text(encoding="utf-8")
             return Manifest.from_json(text)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (ValueError, OSError) as error:
             reason = getattr(error, "strerror", None) or error

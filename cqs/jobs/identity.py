@@ -132,9 +132,9 @@ def _walk(x: Input, room: int) -> Iterator[tuple[tuple[slice, ...], Iterable[tup
     a_token = max(width * np.dtype(x.dtype).itemsize, 1)
     most_heads = room // 2 // max(a_token, _A_HEAD)
     if prod(heads) > most_heads:  # cut chunks to heads that follow each other, so that no more hashes than that wait
-        sizes = tuple(map(min, sizes, grown([1] * len(heads), heads, most_heads)))
+        sizes = tuple(map(min, sizes, grown([1] * len(heads), heads, most_heads), strict=True))
     step = next(steps(0, max(n_tokens, 1), width))[1] if chunks is None else chunks[-2]
-    step = max(min(step, room // 2 // (max(prod(map(min, sizes, heads)), 1) * a_token)), 1)
+    step = max(min(step, room // 2 // (max(prod(map(min, sizes, heads, strict=True)), 1) * a_token)), 1)
     for place in np.ndindex(*(-(-n // size) for n, size in zip(heads, sizes, strict=True))):
         box = tuple(slice(i * n, min((i + 1) * n, length)) for i, n, length in zip(place, sizes, heads, strict=True))
         yield box, ((i, min(i + step, n_tokens)) for i in range(0, n_tokens, step))

@@ -121,7 +121,7 @@ class Job:
         merging = replace(scheduler, setting=replace(scheduler.setting, only_merges=True))
         return plan_as_begun(merging, problem, self.manifest)
 
-    def begin(self, plan: Plan, out: Path | None = None) -> "Job":
+    def begin(self, plan: Plan, out: Path | None = None) -> Job:
         """Create the directory, or check that the inputs are those that the job was begun with. O(N D).
 
         The returned job has a manifest. If another run began the job in the meantime, its plan may differ from `plan`,

@@ -155,7 +155,7 @@ class _KeepingWorker(Worker):
     tasks: Container[Task] = ()
 
     @classmethod
-    def saving(cls, worker: Worker, place: _Results, plan: Plan) -> "_KeepingWorker":
+    def saving(cls, worker: Worker, place: _Results, plan: Plan) -> _KeepingWorker:
         """Return a copy of a worker that also saves its results."""
         tasks = _PlannedTasks(place.manifest.key, plan)
         arguments = {field.name: getattr(worker, field.name) for field in fields(Worker) if field.init}

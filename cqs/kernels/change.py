@@ -22,7 +22,7 @@ class Change(NamedTuple):
     keys: Sequence[range]
     cleared: Booleans | None = None
 
-    def of_seen_keys(self, is_seen: Booleans) -> "Change | None":
+    def of_seen_keys(self, is_seen: Booleans) -> Change | None:
         """Return this step from the first key that any head sees to the last, given which they see, `(*, columns)`."""
         seen = is_seen.nonzero()[-1]
         if len(seen) == 0:

@@ -156,7 +156,7 @@ class _Total:
     written: list[range] = field(default_factory=list)
 
     @classmethod
-    def of(cls, xp: Namespace, q: Array, E: int) -> "_Total":
+    def of(cls, xp: Namespace, q: Array, E: int) -> _Total:
         """Allocate the result."""
         dtype, rows = dtype_of(xp, "float32"), q.shape[:-1]
         return cls(xp, *(xp.empty(shape, dtype=dtype, device=q.device) for shape in ((*rows, E), rows)))

@@ -45,7 +45,7 @@ class Layout(NamedTuple):
     strides: tuple[int, ...]
 
     @classmethod
-    def of(cls, array: Array) -> "Layout":
+    def of(cls, array: Array) -> Layout:
         """Return the layout of an array; an axis of length 1 gets the stride of a contiguous array."""
         strides, contiguous = [], 1
         for n, stride in zip(array.shape[::-1], array.strides[::-1], strict=True):

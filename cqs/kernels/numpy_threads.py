@@ -230,7 +230,7 @@ class Call:
             return self.region
         return self.regions.at((*unit.batch, query_heads(unit.kv_heads, unit.heads_per_kv, self.heads[1])))
 
-    def _attend(self, load: "_BlockLoader", out: Floats, lse: Floats, rest: Floats) -> None:
+    def _attend(self, load: _BlockLoader, out: Floats, lse: Floats, rest: Floats) -> None:
         """Compute the output of a block of rows, its log-sum-exp and the rounding error of that, `(*, g, r, t, _)`."""
         *lead, r, t, E = out.shape
         shape = *lead, r * t, E

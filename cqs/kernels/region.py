@@ -124,7 +124,7 @@ class Region(Axes):
             return self
         return replace(self, mask=self.mask.at(index), scores=self.scores and self.scores.at(index))
 
-    def sharing_caches(self, other: "Region") -> Self:
+    def sharing_caches(self, other: Region) -> Self:
         """Return this region, after giving it the caches of one that differs from it only in its scores."""
         object.__setattr__(self, "_caches", other._caches)
         return self
@@ -359,7 +359,7 @@ class Region(Axes):
         return self._caches.columns
 
     @lazy_property
-    def _keys_apart(self) -> tuple[list[Booleans], "Region"] | None:
+    def _keys_apart(self) -> tuple[list[Booleans], Region] | None:
         """The arrays of `split_off_keys`, and the region under the rest of the mask, if that has only rules."""
         arrays, rest = split_off_keys(self.mask)
         return (arrays, Region(self.queries, self.keys, rest, self.foreign)) if arrays and rest.has_edges else None

@@ -47,7 +47,7 @@ class Bins:
         remedy = "give a number of bins, as in 256, or where each begins, as in [0, 100, 150]"
         try:
             n = _whole(wanted)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             n = None
         if n is not None:
             if n < 1:
@@ -57,7 +57,7 @@ class Bins:
         try:
             is_many = isinstance(wanted, Iterable) and not isinstance(wanted, str | bytes)
             starts = np.fromiter(map(_whole, wanted if is_many else ()), np.int64)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             starts = np.empty(0, np.int64)
         if not len(starts) or starts[0] != 0 or starts[-1] >= n_tokens or np.any(starts[1:] <= starts[:-1]):
             rule = f"be a whole number, or whole numbers that increase from 0 to less than {n_tokens}"

@@ -55,7 +55,7 @@ class MapArrays(NamedTuple):
     column_bins: Integers
     sums: Sums
 
-    def of_heads(self, heads: Stack, kv_heads: Stack) -> "MapArrays":
+    def of_heads(self, heads: Stack, kv_heads: Stack) -> MapArrays:
         """Return views of some query heads and of their key heads."""
         index, keys = (*heads, ...), [k[(*kv_heads, ...)] for k in self.keys]
         rest = None if self.rest is None else self.rest[index]

@@ -152,7 +152,7 @@ class MapWorker:
         region = Region.of(bundle, p, self.scores)
         q, lse = _rows("q", self.q, block, groups), _rows("lse", self.lse, block, groups)
         rest = None if self.rest is None else _rows("rest", self.rest, block, groups)
-        rows, columns = map(Bins.numbers, self.bins, (_runs(groups), _runs(bundle.keys)), task_bins)
+        rows, columns = map(Bins.numbers, self.bins, (_runs(groups), _runs(bundle.keys)), task_bins, strict=True)
         arrays = MapArrays(q, lse, rest, keys, rows, columns, sums)
         add = sum_compiled if self.kernel == "numba" else partial(sum_stacks, stack=self.grain.stack)
         add(arrays, scale=p.scale, region=region, heads=block, threads=threads, block_bytes=self.grain.block_bytes)

@@ -267,7 +267,7 @@ class Predicate(PerHeadMask):
         return replace(self, _full=full, _calling=calling, _device=device, _guard=guard, _is_bound=True)
 
     @property
-    def _rule(self) -> "_Rule":
+    def _rule(self) -> _Rule:
         return _Rule(self.function, 0, 0, self._calling, self._device, self._guard)
 
     def visible(self, q_idx: Integers, k_idx: Integers) -> Booleans:

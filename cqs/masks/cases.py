@@ -31,21 +31,21 @@ class Cases:
         """The cases that may show something."""
         return (self.inside,) if self.outside is None else (self.inside, self.outside)
 
-    def complement(self) -> "Cases":
+    def complement(self) -> Cases:
         """Return the cases of the complement."""
         outside = NoMask() if self.outside is None else ~self.outside
         if self.inside.hides_nothing:
             return Cases(~self.blocks, outside, None)
         return Cases(self.blocks, ~self.inside, outside)
 
-    def intersection(self, other: Mask, cases: "Cases | None") -> "Cases":
+    def intersection(self, other: Mask, cases: Cases | None) -> Cases:
         """Return the cases of the intersection with another mask, which may have `cases` too."""
         if cases is not None and self.outside is None and cases.outside is None:
             return Cases(self.blocks & cases.blocks, _both(self.inside, cases.inside), None)
         outside = None if self.outside is None else _both(self.outside, other)
         return Cases(self.blocks, _both(self.inside, other), outside)
 
-    def union(self, other: Mask, cases: "Cases | None") -> "Cases":
+    def union(self, other: Mask, cases: Cases | None) -> Cases:
         """Return the cases of the union with another mask, which may have `cases` too."""
         if cases is not None and self.inside.hides_nothing and cases.inside.hides_nothing:
             outside = self.outside if cases.outside is None else _either(self.outside, cases.outside)

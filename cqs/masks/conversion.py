@@ -85,8 +85,6 @@ def _of_block_mask(mask: Any) -> Mask:
 
     It lists the blocks of keys that each block of queries sees, and those in which its function decides about pairs.
     """
-    if not hasattr(mask, "seq_lengths"):  # of PyTorch 2.5
-        return Predicate(mask.mask_mod)
     flex, size = sys.modules.get("torch.nn.attention.flex_attention"), mask.BLOCK_SIZE
     n_blocks = -(-mask.seq_lengths[1] // size[1])
 

@@ -129,7 +129,7 @@ class Documents(Deferrable):
         readable: Any = _readable(ids) if hasattr(ids, "__array__") else parts_of("ids", ids)
         try:
             numbers = np.asarray(readable if isinstance(readable, np.ndarray) else list(readable))
-        except (TypeError, ValueError):  # rows of different lengths
+        except TypeError, ValueError:  # rows of different lengths
             raise OptionError.of("ids", rule, repr(ids), remedy) from None
         if numbers.ndim < 1 or numbers.dtype.kind not in "iu":
             raise OptionError.of("ids", rule, f"{numbers.dtype} of shape {numbers.shape}", remedy)
@@ -190,7 +190,7 @@ class Documents(Deferrable):
             self._check_sum("lengths" if self.key_lengths is None else "key_lengths", keys, "keys", n_keys, where)
         return self
 
-    def _check_sum(self, name: str, lengths: "_Lengths", noun: str, n: int, where: str) -> None:
+    def _check_sum(self, name: str, lengths: _Lengths, noun: str, n: int, where: str) -> None:
         """Raise a `ShapeError` if the documents of a batch entry have more than n tokens."""
         if sum(lengths) <= n:
             return
@@ -210,14 +210,14 @@ class Documents(Deferrable):
     def _keys(self) -> Sequence[Any] | Integers:
         return self.lengths if self.key_lengths is None else self.key_lengths
 
-    def _entries(self) -> Iterator[tuple[str, "_Lengths", "_Lengths"]]:
+    def _entries(self) -> Iterator[tuple[str, _Lengths, _Lengths]]:
         """Yield, for each batch entry, where it is, for messages, and its numbers of queries and of keys."""
         for index in product(*map(range, self._batch)):  # `torch.compile` cannot trace `np.ndindex`
             where = f" in batch entry {index}" if index else ""
             yield where, entry(self.lengths, index), entry(self._keys, index)
 
     @property
-    def _entry_lengths(self) -> "tuple[_Lengths, _Lengths]":
+    def _entry_lengths(self) -> tuple[_Lengths, _Lengths]:
         """The lengths of the documents, among the queries and among the keys, of a mask for one batch entry."""
         queries, keys = self.lengths, self._keys
         if not (isinstance(queries, _Lengths) and isinstance(keys, _Lengths)):
@@ -333,7 +333,7 @@ def _readable(ids: Any) -> Any:
     """Return an array as one of NumPy, or as lists if it is on a GPU. Raise an `OptionError` if it is traced."""
     try:
         return np.asarray(ids)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return parts_of("ids", ids)
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -28,7 +28,7 @@ __all__ = [
 ]
 
 # given as nested sequences or an array, and stored as nested tuples, with one level per axis
-Entries: TypeAlias = int | Sequence[Any] | Array
+type Entries = int | Sequence[Any] | Array
 
 
 def entries(name: str, values: object, checked: Callable[[str, object], int]) -> Entries:
@@ -58,7 +58,7 @@ def parts_of(name: str, values: object) -> Iterable[object] | None:
     if hasattr(values, "tolist"):  # arrays of most libraries
         try:
             values = values.tolist()
-        except (TypeError, RuntimeError):  # a JAX tracer, or a tensor that `torch.vmap` maps over
+        except TypeError, RuntimeError:  # a JAX tracer, or a tensor that `torch.vmap` maps over
             rule = "be numbers that are known"
             remedy = "masks take one traced array, but no list of them, and `ALiBi` takes none: use `Relative`; "
             remedy += "inside `torch.vmap`, give a mask as a tensor of bool"

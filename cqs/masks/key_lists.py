@@ -74,7 +74,7 @@ class KeyLists(Deferrable):
         object.__setattr__(self, "indices", lists)
         object.__setattr__(self, "_head_step", head_step)
 
-    def _with(self, lists: Integers) -> "KeyLists":
+    def _with(self, lists: Integers) -> KeyLists:
         """Return a mask with another view of the array."""
         mask = object.__new__(KeyLists)
         mask._set(lists, self._head_step)

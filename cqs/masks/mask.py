@@ -35,7 +35,7 @@ class Coverage(Enum):
     FULL = "full"
 
     @classmethod
-    def of(cls, n_visible: int, n_pairs: int) -> "Coverage":
+    def of(cls, n_visible: int, n_pairs: int) -> Coverage:
         """Return the coverage of a rectangle in which `n_visible` of `n_pairs` pairs are visible."""
         return cls.EMPTY if n_visible == 0 else cls.FULL if n_visible == n_pairs else cls.PARTIAL
 
@@ -121,11 +121,11 @@ class Mask(Combinable, ABC):
         """Most `edges` that a query has from arrays, whose memory plans count. A few from rules are left out."""
         return 0
 
-    def at(self, index: tuple[int, ...]) -> "Mask":
+    def at(self, index: tuple[int, ...]) -> Mask:
         """Return the mask of one batch entry and head, given as an index into `(*B, H)`."""
         return self
 
-    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> "Mask":
+    def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Return the mask for a problem of these sizes, or raise a `ShapeError` if it does not fit."""
         return self
 
@@ -277,7 +277,7 @@ class Mask(Combinable, ABC):
         n_edges = 2 * self.most_spans if self.most_spans > 1 else self.edges(query).shape[1]
         return max(MOST_SEGMENTS // (n_edges + 1), 1)
 
-    def _heads(self) -> Iterator["Mask"]:
+    def _heads(self) -> Iterator[Mask]:
         return (self.at(index) for index in np.ndindex(*self.lead))
 
     def _has_short_spans(self, rows: range) -> bool:

@@ -164,7 +164,7 @@ class Neighborhood(Deferrable):
         return self._axes[-1].dilation == 1 and self._n_lines <= max(_FEW_LINES, self._n_parts)
 
     @lazy_property
-    def outline(self) -> "Neighborhood":
+    def outline(self) -> Neighborhood:
         """A mask with edges that shows all that this one shows: a window along the first axis alone."""
         axis = self._axes[0]
         if axis.dilation > 1:

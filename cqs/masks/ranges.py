@@ -131,7 +131,7 @@ class Ranges(Deferrable):
             raise ShapeError.of("starts", f"broadcast to (*B, H, T) = {full}", f"shape {shape}", remedy)
         return self._with(*(np.broadcast_to(x, (*shape[:-1], n_queries)) for x in self._bounds))
 
-    def _with(self, starts: Integers, stops: Integers) -> "Ranges":
+    def _with(self, starts: Integers, stops: Integers) -> Ranges:
         """Return a mask with other views of the arrays."""
         mask = object.__new__(Ranges)
         mask._set(starts, stops, self._head_step, self.longest, self.is_shuffled)

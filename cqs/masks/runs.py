@@ -60,7 +60,7 @@ def union_of(starts: Integers, stops: Integers, most_gap: int = MOST_GAP) -> tup
     is_gap[1:-1] = starts[1:] > stops[:-1]  # as many ranges have ended as have begun
     if np.count_nonzero(is_gap) > _FEW_GAPS:
         is_gap[1:-1] = starts[1:] > stops[:-1] + most_gap
-    return tuple(map(range, starts[is_gap[:-1]].tolist(), stops[is_gap[1:]].tolist()))
+    return tuple(map(range, starts[is_gap[:-1]].tolist(), stops[is_gap[1:]].tolist(), strict=True))
 
 
 def in_both(left: Sequence[range], right: Sequence[range]) -> tuple[range, ...]:
@@ -103,7 +103,7 @@ def runs_around(parts: Iterable[tuple[int, Booleans]], most_gap: int, few: int =
         if len(cuts):
             found.append(cuts if n_cuts <= 2 * few else _closed(cuts, most_gap))
     cuts = _closed(np.concatenate(found), 0 if n_cuts <= 2 * few else most_gap)
-    return tuple(map(range, cuts[::2].tolist(), cuts[1::2].tolist()))
+    return tuple(map(range, cuts[::2].tolist(), cuts[1::2].tolist(), strict=True))
 
 
 def _closed(cuts: Integers, most_gap: int) -> Integers:

@@ -51,9 +51,9 @@ class Evaluated:
     rounding: Rounding | None
     slack: Floats | None
 
-    def __add__(self, other: "Evaluated") -> "Evaluated":
+    def __add__(self, other: Evaluated) -> Evaluated:
         with np.errstate(all="ignore"):
-            plain = list(map(add, self.plain, other.plain))
+            plain = list(map(add, self.plain, other.plain, strict=True))
             rounding = self.rounding and other.rounding and self.rounding + other.rounding
             slack = None if self.slack is None or other.slack is None else self.slack + other.slack
             return Evaluated(self.exact + other.exact, self.magnitudes + other.magnitudes, plain, rounding, slack)
@@ -77,7 +77,7 @@ class Evaluated:
         passes_zeros = None if is_zero else self.judged(np.zeros_like(actual), levels).passed
         return replace(self.judged(actual, levels), slack=_largest(self.slack), passes_zeros=passes_zeros)
 
-    def _nearest(self, actual: Floats, slack: Floats) -> "Evaluated":
+    def _nearest(self, actual: Floats, slack: Floats) -> Evaluated:
         """Move all evaluations towards a gradient, by at most `slack`. What is not finite becomes 0."""
         with np.errstate(all="ignore"):
             step = _finite(np.clip(cast_like(actual, self.exact) - self.exact, -slack, slack))
@@ -193,7 +193,7 @@ class BackwardFormula:
         narrow = next((dtype for dtype in (self.q.dtype, *dtypes) if dtype.itemsize == 2), None)
         rounding = nothing if narrow is None else self.rounding(narrow, n)
         plain, slack = zip(*self.plain(n), strict=True), self.slack() or nothing
-        return list(map(Evaluated, *exact, map(list, plain), rounding, slack))
+        return list(map(Evaluated, *exact, map(list, plain), rounding, slack, strict=True))
 
     def slack(self) -> list[Floats] | None:
         """Return how much the rounding of a given output and log-sum-exp may change the gradients; else None."""

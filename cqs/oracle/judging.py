@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from operator import add
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -69,7 +69,7 @@ class Deviation:
     granted: float
 
     @classmethod
-    def of_all(cls, parts: Sequence["Deviation"]) -> "Deviation":
+    def of_all(cls, parts: Sequence[Deviation]) -> Deviation:
         """Return the largest errors of several parts of an array."""
         largest: dict[int, Level] = {}
         for level in (level for part in parts for level in part.levels):
@@ -187,9 +187,6 @@ class Judgement:
         return is_within and self.n_broken == 0
 
 
-Judged = TypeVar("Judged", bound=Judgement)
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class Rounding:
     """What matrix hardware may round to 16 bits, and the errors that follow.
@@ -210,18 +207,18 @@ class Rounding:
     formulas: list[Floats]
     floors: Floats | int = 0
 
-    def __add__(self, other: "Rounding") -> "Rounding":
+    def __add__(self, other: Rounding) -> Rounding:
         """Return the errors of sums that have the terms of both."""
-        formulas = list(map(add, self.formulas, other.formulas))
+        formulas = list(map(add, self.formulas, other.formulas, strict=True))
         return Rounding(np.hypot(self.sizes, other.sizes), formulas, self.floors + other.floors)
 
-    def reshape(self, shape: tuple[int, ...]) -> "Rounding":
+    def reshape(self, shape: tuple[int, ...]) -> Rounding:
         """Return all arrays in another shape."""
         floors = self.floors if isinstance(self.floors, int) else self.floors.reshape(shape)
         return Rounding(self.sizes.reshape(shape), [x.reshape(shape) for x in self.formulas], floors)
 
 
-def judged_by_few(judge: Callable[[int], list[Judged]], most: int) -> list[Judged]:
+def judged_by_few[Judged: Judgement](judge: Callable[[int], list[Judged]], most: int) -> list[Judged]:
     """Return what `judge(n)` finds with n evaluations of the plain formula: one, and only if that fails, `most`.
 
     More evaluations can only allow larger errors, so whatever passes with one passes with all.

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Set
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from cqs.checks import as_index
 from cqs.errors import CertificateError, CQSError
@@ -11,11 +11,10 @@ from cqs.quorum.proof import Step
 
 __all__ = ["KINDS", "Construction", "Listed", "elements_of", "registered"]
 
-KINDS: dict[str, type["Construction"]] = {}  # all construction classes by `kind`
-C = TypeVar("C", bound="type[Construction]")
+KINDS: dict[str, type[Construction]] = {}  # all construction classes by `kind`
 
 
-def registered(cls: C) -> C:
+def registered[C: type[Construction]](cls: C) -> C:
     """Register a construction class in `KINDS`, which is needed to read it from JSON."""
     KINDS[cls.kind] = cls
     return cls

@@ -14,7 +14,7 @@ from cqs.quorum.walks import Integers
 __all__ = ["completed", "moved_at_random", "starts"]
 
 
-def starts(W: int, size: int, rng: "np.random.Generator") -> Iterator[Integers]:
+def starts(W: int, size: int, rng: np.random.Generator) -> Iterator[Integers]:
     """Yield starting sets: `size // 2` random residues, alternating with a Singer difference set.
 
     The Singer sets of all prime powers q with q + 1 < size and W/2 < q^2 + q + 1 <= W are used in turn. Each is
@@ -26,7 +26,7 @@ def starts(W: int, size: int, rng: "np.random.Generator") -> Iterator[Integers]:
         yield rng.permutation(W)[: size // 2] if plane is None else moved_at_random(plane, rng)
 
 
-def moved_at_random(cover: DifferenceCover, rng: "np.random.Generator") -> Integers:
+def moved_at_random(cover: DifferenceCover, rng: np.random.Generator) -> Integers:
     """Return the elements of a cover, multiplied by a random unit and shifted at random in its own modulus."""
     v = cover.modulus
     unit = next(t for t in iter(lambda: int(rng.integers(v)), None) if gcd(t, v) == 1)
@@ -34,7 +34,7 @@ def moved_at_random(cover: DifferenceCover, rng: "np.random.Generator") -> Integ
     return moved
 
 
-def completed(W: int, size: int, elements: Integers, rng: "np.random.Generator") -> Integers:
+def completed(W: int, size: int, elements: Integers, rng: np.random.Generator) -> Integers:
     """Remove or add elements greedily, one at a time, until there are `size` residues of Z_W.
 
     Each step removes the element that uncovers the fewest distances, or adds the residue that forms the most pairs at

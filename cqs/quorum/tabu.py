@@ -129,7 +129,7 @@ def _checked(W: int, size: int) -> tuple[int, int]:
 
 
 def _starts(
-    W: int, size: int, start: DifferenceCover | Iterable[int] | None, rng: "np.random.Generator"
+    W: int, size: int, start: DifferenceCover | Iterable[int] | None, rng: np.random.Generator
 ) -> Iterator[Integers]:
     """Return an iterator over the starting sets of walks, which may have any size."""
     if start is None:
@@ -144,7 +144,7 @@ def _starts(
     return repeat(np.array(sorted(residues), dtype=np.int64))
 
 
-def _walk(W: int, size: int, starts: Iterator[Integers], rng: "np.random.Generator") -> Iterator[Walks]:
+def _walk(W: int, size: int, starts: Iterator[Integers], rng: np.random.Generator) -> Iterator[Walks]:
     """Run the walks forever, and yield their state after each restart and after each move."""
     walks = Walks(W, size, min(max(2**15 // W, 4), MOST_WALKS), rng)
     best = walks.n_uncovered

@@ -1,7 +1,5 @@
 """Local search for difference covers on many sets at once: the weighted moves of `search`, without its time limit."""
 
-from typing import TypeAlias
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -11,8 +9,8 @@ TENURE = 1  # moves for which an element that was added must stay, and one that 
 
 NEVER = np.iinfo(np.int64).max
 
-Integers: TypeAlias = NDArray[np.int64]
-Weights: TypeAlias = NDArray[np.float64]
+type Integers = NDArray[np.int64]
+type Weights = NDArray[np.float64]
 
 
 class Walks:
@@ -39,7 +37,7 @@ class Walks:
         Move at which a residue was last added or removed. Initially a random order of negative numbers and 0.
     """
 
-    def __init__(self, W: int, size: int, n_walks: int, rng: "np.random.Generator") -> None:
+    def __init__(self, W: int, size: int, n_walks: int, rng: np.random.Generator) -> None:
         self.rng, self.n_moves = rng, 0
         self.rows = np.arange(n_walks)
         self.first_cells = self.rows * (W // 2 + 1)

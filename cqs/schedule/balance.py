@@ -136,7 +136,7 @@ class _Units:
     holders: list[tuple[int, ...]]
 
     @classmethod
-    def of(cls, quorums: CyclicQuorumSet, weights: _Matrix, joined: bool) -> "_Units":
+    def of(cls, quorums: CyclicQuorumSet, weights: _Matrix, joined: bool) -> _Units:
         W, base = quorums.modulus, np.array(quorums.base)
         units = cls(np.full((W, W), -1), [0] * W, joined, [], [], [])
         for d in range(W // 2 + 1 if joined else W):

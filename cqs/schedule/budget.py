@@ -200,13 +200,13 @@ class _Family:
     choices: Sequence[int]
     at: Callable[[int], Candidate]
 
-    def by_keys(self, most_parts: int) -> "_Family":
+    def by_keys(self, most_parts: int) -> _Family:
         """Return candidates whose tasks have all queries and a part of the keys, in place of a group of queries."""
         whole = self.at(1)
         whole = replace(whole, grain=replace(whole.grain, gap=None), gathered=None)  # `GatheredReads` knows no parts
         return _Family(range(2, most_parts + 1), lambda W: replace(whole, workers=W))
 
-    def with_tasks(self, least: int) -> "_Family":
+    def with_tasks(self, least: int) -> _Family:
         """Return those that have at least so many tasks."""
         first = bisect_left(self.choices, least / max(self.at(1).n_tasks, 1)) if least else 0
         return replace(self, choices=self.choices[first:]) if first else self

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from math import inf, prod
 from operator import attrgetter
-from typing import TypeVar
 
 from cqs.masks import Coverage, Mask
 from cqs.masks.runs import merged
@@ -25,8 +24,6 @@ MOST_PARTS = 64  # parts of a tile's keys that are read, if a mask hides the key
 _FEW_TILES = 12  # of a strip, which are classified in the time that it takes to ask for its reach
 _CALL_BLOCKS = 2  # most memory of a call's queries, which are copied side by side, in blocks of scores
 
-_Key = TypeVar("_Key")
-
 
 def bundled_rows(problem: AttentionProblem, grain: Grain, setting: Setting) -> int | None:
     """Return the most rows that the strips of a kernel call may have together; None if `worth_one_piece` decides.
@@ -42,7 +39,9 @@ def bundled_rows(problem: AttentionProblem, grain: Grain, setting: Setting) -> i
     return max(_CALL_BLOCKS * grain.block_bytes // max(row, 1), SMALL_ROWS)
 
 
-def worth_one_piece(rows: Sequence[int], keys: Sequence[Mapping[_Key, int]], small: int = SMALL_ROWS) -> list[range]:
+def worth_one_piece[Key](
+    rows: Sequence[int], keys: Sequence[Mapping[Key, int]], small: int = SMALL_ROWS
+) -> list[range]:
     """Divide strips into runs that are each worth computing as one rectangle. Most runs are a single strip.
 
     Small strips are computed together, because one large matrix product is faster than many small ones. Their common
@@ -59,7 +58,7 @@ def worth_one_piece(rows: Sequence[int], keys: Sequence[Mapping[_Key, int]], sma
         Most rows of a strip that is computed together with others.
     """
     cuts = [0]
-    run_keys: Mapping[_Key, int] = {}  # key groups of the strips since the last cut
+    run_keys: Mapping[Key, int] = {}  # key groups of the strips since the last cut
     n_rows = n_owned = tallest = 0
     for i, (height, strip_keys) in enumerate(zip(rows, keys, strict=True)):
         width, joined_keys = sum(strip_keys.values()), {**run_keys, **strip_keys}

@@ -135,7 +135,7 @@ class CallShape:
     n_unlike_blocks: int = 0
 
     @classmethod
-    def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> "CallShape":
+    def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> CallShape:
         """Return the sizes of the largest calls of tasks with this grain and these sizes."""
         n_entries, kv_heads = largest_block(p, grain)
         may_gather = pays_for_a_block(sizes.call_keys, p.n_heads // p.n_kv_heads) and _has_array_of_pairs(p.mask)

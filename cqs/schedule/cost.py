@@ -46,7 +46,7 @@ class Rates:
     merged: float = _HOST_MERGING
 
     @classmethod
-    def typical(cls, setting: Setting) -> "Rates":
+    def typical(cls, setting: Setting) -> Rates:
         """Return the rates of a common machine: 50 GFLOP/s per thread, and 1.5 GB/s from disk or 10 GB/s from memory.
 
         For a GPU, they are those of a recent data-centre GPU: 500 TFLOP/s with cuDNN and 30 TFLOP/s in float32. Copies

@@ -147,7 +147,7 @@ class LocalCut:
         loads = np.add.reduceat(self.reach.loads, firsts)
         return float(np.maximum(in_flight * heaviest, loads).sum() / loads.sum())
 
-    def plan(self, grain: Grain, setting: Setting) -> "LocalPlan":
+    def plan(self, grain: Grain, setting: Setting) -> LocalPlan:
         """Return a plan with these tasks."""
         grain = replace(grain, row_groups=self.n_groups)
         return LocalPlan(self.reach.problem, "tiles", self.n_tasks, None, grain, setting, local=self)

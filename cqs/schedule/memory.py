@@ -194,12 +194,12 @@ def slot_bytes(
     return SlotBytes(least.keys + keys, least.queries + extra - keys)
 
 
-def _fewest_slots(call: "_Call", sizes: TaskSizes, grain: Grain) -> SlotBytes:
+def _fewest_slots(call: _Call, sizes: TaskSizes, grain: Grain) -> SlotBytes:
     keys = sizes.key_tokens + (1 if grain.is_streamed else 2) * sizes.ahead_keys
     return SlotBytes(keys * call.key_bytes, 2 * sizes.bundle_rows * call.query_bytes)
 
 
-def _most_slots(call: "_Call", sizes: TaskSizes, grain: Grain) -> SlotBytes:
+def _most_slots(call: _Call, sizes: TaskSizes, grain: Grain) -> SlotBytes:
     least = _fewest_slots(call, sizes, grain)
     if grain.keys is not None:  # a strip needs only the current part and the next
         return least
@@ -209,7 +209,7 @@ def _most_slots(call: "_Call", sizes: TaskSizes, grain: Grain) -> SlotBytes:
 
 def _on_device(
     problem: AttentionProblem,
-    call: "_Call",
+    call: _Call,
     sizes: TaskSizes,
     grain: Grain,
     setting: Setting,
@@ -244,7 +244,7 @@ class _Call:
     row_bytes: int  # of a result: output, log-sum-exp and its rounding error
 
     @classmethod
-    def of(cls, p: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting) -> "_Call":
+    def of(cls, p: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting) -> _Call:
         shape = CallShape.of(p, grain, sizes)
         shape = replace(shape, is_gathered=True) if setting.has_strided_keys else shape
         wide, n_kv = DTYPES[p.accumulator_dtype].itemsize, shape.batch * shape.kv_heads

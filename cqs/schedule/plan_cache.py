@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable
 from functools import lru_cache
-from typing import TypeVar, cast
+from typing import cast
 
 from cqs.machine import available_cpus
 from cqs.masks import Mask, Neighborhood
@@ -14,15 +14,13 @@ from cqs.schedule.scheduler import Scheduler
 
 __all__ = ["cached", "cached_plan", "forget_plans", "is_cacheable"]
 
-T = TypeVar("T")
-
 
 def cached_plan(scheduler: Scheduler, problem: AttentionProblem) -> Plan:
     """Return `scheduler.plan(problem)`, from the cache if it is one of the last 16 plans and its mask allows that."""
     return cached(Scheduler.plan, scheduler, problem)
 
 
-def cached(plan: Callable[..., T], scheduler: Scheduler, problem: AttentionProblem, *others: Hashable) -> T:
+def cached[T](plan: Callable[..., T], scheduler: Scheduler, problem: AttentionProblem, *others: Hashable) -> T:
     """Do what `cached_plan` does for any function that plans."""
     if not is_cacheable(problem.mask):
         return plan(scheduler, problem, *others)

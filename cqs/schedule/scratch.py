@@ -127,7 +127,7 @@ class _Limits(NamedTuple):
     copied_keys: int  # by calls whose keys are gathered
 
     @classmethod
-    def of(cls, call: CallShape, block_bytes: int) -> "_Limits":
+    def of(cls, call: CallShape, block_bytes: int) -> _Limits:
         most_tokens = max(block_bytes // call.widest_bytes, 16)
         rows = numpy_rows(call.n_queries, call.widest_bytes, block_bytes)
         least_rows = min(LEAST_MASKED_ROWS, rows) if call.is_masked else rows

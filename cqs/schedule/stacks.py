@@ -138,7 +138,7 @@ def suits_tall_blocks(problem: AttentionProblem) -> bool:
 
 def numbers_of_a_head(shared: int, n_queries: int, n_keys: int, width: int, block_bytes: int) -> int:
     """Return a query head's share of the largest arrays of a block: scores, rows or keys. `width` is D + E."""
-    rows, columns = map(min, blockwise_block(block_bytes), (n_queries, n_keys))
+    rows, columns = map(min, blockwise_block(block_bytes), (n_queries, n_keys), strict=True)
     return max(rows * max(columns, width), -(-columns * width // max(shared, 1)), 1)
 
 
@@ -165,7 +165,7 @@ class BlockSizes(NamedTuple):
     queries: int
 
     @classmethod
-    def of(cls, call: CallShape, block_bytes: int, stack: int | None) -> "BlockSizes":
+    def of(cls, call: CallShape, block_bytes: int, stack: int | None) -> BlockSizes:
         """Return bounds for all calls up to these sizes; see `Grain` for the other arguments."""
         rows, columns = blockwise_block(block_bytes)
         t, s = min(rows, call.n_queries), min(columns, call.n_keys)

@@ -98,7 +98,7 @@ def _checked_slopes(slopes: Iterable[Any]) -> tuple[float, ...]:
         # `jax.jit` would trace the elements of a known array; `torch.compile` cannot trace `is_of_jax` of a list
         is_array = not isinstance(slopes, (list, tuple)) and is_of_jax(slopes)
         numbers = tuple(float(slope) for slope in (np.asarray(slopes).tolist() if is_array else slopes))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         remedy = "see ALiBi.standard; inside `jax.jit`, make them by NumPy"
         raise OptionError.of("slopes", "be numbers, one for each head", repr(slopes), remedy) from None
     if not all(abs(number) < math.inf for number in numbers):

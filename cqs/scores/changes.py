@@ -172,7 +172,7 @@ class Scores:
         *batch, n_heads = self.heads
         return (*(n if self.uses_entry else 1 for n in batch), n_heads if self.uses_head else 1)
 
-    def at(self, index: tuple[int, ...]) -> "Scores":
+    def at(self, index: tuple[int, ...]) -> Scores:
         """Return the changes for one batch entry and head, an index into `(*B, H)`."""
         if self.is_only_cap:
             return self
@@ -189,7 +189,7 @@ class Scores:
         captured = None if self.captured is None else replace(self.captured, head=index)
         return replace(self, bias=bias, score_mod=score_mod, heads=(), captured=captured)
 
-    def biases_of_stack(self, stack: Stack) -> Iterator[tuple[Stack, "Scores"]]:
+    def biases_of_stack(self, stack: Stack) -> Iterator[tuple[Stack, Scores]]:
         """Yield cap and bias for several heads, an index into `(*B, H)`, each after the index of the scores it is for.
 
         One step is enough, except that ALiBi takes one for each offset.
@@ -205,7 +205,7 @@ class Scores:
         else:
             yield (), plain(None if bias is None else part_of(bias, stack))
 
-    def of_task(self) -> "Scores":
+    def of_task(self) -> Scores:
         """Return the same changes, with new sums for the gradients of captured tensors."""
         return self if self.captured is None else replace(self, captured=CapturedSums(self.captured.leaves))
 
@@ -328,7 +328,7 @@ def _capped(xp: Namespace, scores: Array, cap: float) -> Array:
 def _check_softcap(softcap: Any) -> None:
     try:
         is_right = not isinstance(softcap, bool | str) and 0 < float(softcap) < math.inf
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         is_right = False
     if not is_right:
         raise OptionError.of("softcap", "be a finite number greater than 0", repr(softcap), "leave it out for no cap")

@@ -6,7 +6,6 @@ from functools import cache, partial
 from itertools import product, takewhile
 from math import inf, prod
 from operator import itemgetter
-from typing import TypeVar
 
 from cqs.backend.arrays import is_on_gpu
 from cqs.backend.cuda import SHARE_OF_FREE, free_bytes_beside
@@ -40,10 +39,8 @@ _MOST_TRIED = 300  # numbers of workers; if there are more, only some are tried
 _MORE_ON_GPU = 3 << 30  # projected bytes, beyond the leanest plan, that larger blocks may take without a budget
 _AS_FAST, _AS_LEAN = 1.15, 1.05  # ratios up to which plans for a GPU count as equal
 
-C = TypeVar("C", bound=PassCandidate)
 
-
-def fastest_within(
+def fastest_within[C: PassCandidate](
     make: Callable[..., C], problem: AttentionProblem, scheduler: Scheduler, inputs: Mapping[str, Input]
 ) -> C:
     """Return the candidate with the lowest predicted run time among those that fit the budget.
@@ -76,7 +73,7 @@ def fastest_within(
     return best
 
 
-def _fastest(scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
+def _fastest[C: PassCandidate](scheduler: Scheduler, problem: AttentionProblem, like: C) -> C:
     """Search among the candidates that are `like` one, but cut and run in other ways."""
     memory, families = parse_bytes("memory", scheduler.memory), partial(_families, like, scheduler)
 
@@ -139,7 +136,7 @@ def plan_without_budget(
     return plan
 
 
-def _for_gpu(scheduler: Scheduler, problem: AttentionProblem, usual: C, room: int) -> C:
+def _for_gpu[C: PassCandidate](scheduler: Scheduler, problem: AttentionProblem, usual: C, room: int) -> C:
     """Return the same tiles with the heads and blocks that suit a GPU: the leanest among the fast ones that fit.
 
     If none fits, one of the leanest is tried, since projections are upper bounds.
@@ -217,7 +214,7 @@ def _local_plan(
     return (replace(plan, setting=replace(plan.setting, in_flight=1)), local) if can_share else None
 
 
-def _families(like: C, scheduler: Scheduler) -> Iterator[Iterator[C]]:
+def _families[C: PassCandidate](like: C, scheduler: Scheduler) -> Iterator[Iterator[C]]:
     """Yield families of candidates that differ only in their numbers of workers, which increase."""
     problem, reach_of = like.problem, cache(partial(Reach.of, like.problem))
 

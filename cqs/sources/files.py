@@ -55,12 +55,12 @@ class Stamp(NamedTuple):
     inode: int
 
     @classmethod
-    def of(cls, file: int | str | os.PathLike[str]) -> "Stamp":
+    def of(cls, file: int | str | os.PathLike[str]) -> Stamp:
         """Return the stamp of an open file or of a path."""
         status = os.stat(file)
         return cls(status.st_size, status.st_mtime_ns, status.st_ino)
 
-    def difference(self, later: "Stamp") -> str:
+    def difference(self, later: Stamp) -> str:
         """Describe how a later stamp differs from this one."""
         if self.size != later.size:
             return f"it had {self.size} bytes and has {later.size}"
@@ -199,10 +199,10 @@ def output_path(name: str, path: str | os.PathLike[str], suffixes: Sequence[str]
 
 
 def is_there(path: Path) -> bool:
-    """Whether a path exists. Raise an `OSError` if it cannot, which `Path.exists` only did before Python 3.14."""
+    """Whether a path exists. Raise an `OSError` if it cannot be known, where `Path.exists` returns False."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

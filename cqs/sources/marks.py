@@ -47,6 +47,6 @@ def _mark_in(attributes: object) -> Mapping[str, Any]:
     value = attributes.get(NAME) if isinstance(attributes, Mapping) else None
     try:
         value = json.loads(value) if isinstance(value, (str, bytes)) else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return value if isinstance(value, Mapping) else {}

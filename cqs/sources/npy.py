@@ -231,4 +231,4 @@ def runs(shape: tuple[int, ...], bounds: tuple[range, ...], joins: bool = True) 
         axis -= 1
     steps = [prod(shape[n + 1 : -1]) for n in range(axis + 1)]
     places = product(*bounds[:axis], bounds[axis][:1])
-    return len(bounds[axis]) * steps[-1], (sum(map(mul, place, steps)) for place in places)
+    return len(bounds[axis]) * steps[-1], (sum(map(mul, place, steps, strict=True)) for place in places)

@@ -121,7 +121,7 @@ class NpyOutput:
             return np.empty(self.shape, self.dtype)
         try:
             finished: npt.NDArray[Any] = np.load(self.path, mmap_mode="r")
-        except (ValueError, EOFError):  # another run began between the last check and the renaming
+        except ValueError, EOFError:  # another run began between the last check and the renaming
             raise replaced_error(self.path) from None
         except (OverflowError, OSError) as error:
             if isinstance(error, OSError) and error.errno != errno.ENOMEM:

@@ -57,7 +57,7 @@ def pieces(bounds: tuple[range, ...], chunk: Sequence[int], at_once: int = 1) ->
     """
     met = [-(-axis.stop // size) - axis.start // size for axis, size in zip(bounds, chunk, strict=True)]
     counts = grown([1] * len(chunk), met, at_once)
-    for cuts in product(*map(_cuts, bounds, chunk, counts)):
+    for cuts in product(*map(_cuts, bounds, chunk, counts, strict=True)):
         yield (
             tuple(slice(cut.start, cut.stop) for cut in cuts),
             tuple(slice(c.start - b.start, c.stop - b.start) for c, b in zip(cuts, bounds, strict=True)),

@@ -44,7 +44,7 @@ def check_sliceable(name: str, x: Any) -> None:
     refuse_units(name, x)
     try:
         np.dtype(x.dtype)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         got = f"{x.dtype} of {type(x).__module__.partition('.')[0]}"
         remedy = "convert it, as in `np.asarray(x, 'float64')`"
         raise DTypeError.of(name, "have a dtype of NumPy", got, remedy) from None
@@ -161,7 +161,7 @@ class SliceInput(OnDisk):
             block = computed(block, without_pool=self._is_sent)
             refuse_units(self.name, block)
             rows = np.asarray(block)
-        except (MemoryError, BackendError):
+        except MemoryError, BackendError:
             raise
         except Exception as error:  # libraries raise errors of any type
             reason = str(error) or type(error).__name__

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cqs.backend.interrupts import delayed_interrupts
 from cqs.errors import OutputError
@@ -19,7 +19,6 @@ from cqs.sources.permissions import copy_permissions, first_mode
 
 __all__ = ["Hold", "hold", "rename", "replaced_error", "try_hold", "unfinished_of"]
 
-Result = TypeVar("Result")
 
 _IS_WINDOWS = os.name == "nt"
 _PATIENCE = 1.0  # seconds to wait for programs that read new files, such as virus scanners, to close them
@@ -211,7 +210,7 @@ def _unlock(target: Path, lock: int | None) -> None:
         remove_locked(_lock_file_of(target), lock)
 
 
-def _patiently(call: Callable[[], Result]) -> Result:
+def _patiently[Result](call: Callable[[], Result]) -> Result:
     """Call a function. On Windows, try for up to a second, as another program may have opened the file for a moment."""
     end = time.monotonic() + _PATIENCE
     while True:

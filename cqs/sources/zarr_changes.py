@@ -75,7 +75,7 @@ def stamp_of_folder(directory: Path) -> Stamp | None:
     """Return the stamp of a directory; None if there is none."""
     try:
         return Stamp.of(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

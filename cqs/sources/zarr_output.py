@@ -59,7 +59,7 @@ def may_replace(path: Path) -> bool:
     """Whether a new array may get this name: nothing has it, or a Zarr array."""
     try:
         return bool(json.loads((path / "zarr.json").read_bytes())["node_type"] == "array")
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return not path.exists() or (path / ".zarray").is_file()
 
 
@@ -339,7 +339,7 @@ class ZarrFileOutput(ZarrOutput):
         """Return the run that the unfinished directory belongs to. It is another only where locks have no effect."""
         try:
             return run_of(json.loads((unfinished_of(self.path) / "zarr.json").read_bytes())["attributes"]) or _NO_RUN
-        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError):
+        except FileNotFoundError, NotADirectoryError, ValueError, KeyError:
             return None
         except OSError as error:
             raise _failed(self.where, error) from error

@@ -112,7 +112,7 @@ def current_of(array: Any, name: str) -> Any:
     import_zarr()  # whose error is not the store's
     try:
         return _open_again(array)
-    except (FileNotFoundError, NotImplementedError, ValueError):  # no metadata of its own, or no way to open it to read
+    except FileNotFoundError, NotImplementedError, ValueError:  # no metadata of its own, or no way to open it to read
         return array
     except Exception as error:  # stores raise errors of any type
         raise SourceError(f"`{name}` cannot be read: {reason_in(error)}; run again") from error
@@ -129,7 +129,7 @@ def read_again(array: Any, name: str, *, may_grow: bool = False) -> Any:
     current = current_of(array, name)
     now, before = _description(current), _description(array)
     if may_grow:
-        now["shape"] = [*map(min, now["shape"], before["shape"])]
+        now["shape"] = [*map(min, now["shape"], before["shape"], strict=False)]
     if now != before:
         remedy = "open it again, without consolidated metadata"
         raise SourceError(f"`{name}` was resized or replaced since it was opened; {remedy}")

@@ -38,7 +38,7 @@ __all__ = ["A_CHUNK", "A_FILE", "PLAIN_WRITE", "Layout", "ZarrInput", "layout_of
 
 _AT_ONCE, _MOST_AT_ONCE = 512 << 10, 4  # most bytes, and number, of small chunks to read together; by far the fastest
 A_CHUNK = 24_000  # bytes of Python objects for each chunk that is read or written
-A_FILE = io.DEFAULT_BUFFER_SIZE  # buffer of a file that is written, or read in parts; 128 KiB since Python 3.14
+A_FILE = io.DEFAULT_BUFFER_SIZE  # buffer of a file that is written, or read in parts
 _INDEX_BYTES = 100  # bytes of the index for each chunk of a shard
 _INNER_BYTES = 3000  # bytes of Python objects for each chunk of a shard that is decoded as a whole
 # Peak memory of reading a chunk, and of writing part of one, as multiples of its size. The figures are measured, and

@@ -197,7 +197,7 @@ class _BackwardPass:
     def _not_finite(self) -> dict[str, RowsNotFinite]:
         return {name: RowsNotFinite(getattr(self, name)) for name in ("dq", "dk", "dv")}
 
-    def of_queries(self, head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
+    def of_queries(self, head: Head, rng: np.random.Generator, n: int) -> Iterator[_Judged]:
         """Check some rows of dq in one head, by at most n evaluations of the plain formula."""
         p, kv_head = self.forward.problem, self.forward.kv_head(head)
         edges = edge_rows(p.mask.at(head), p.n_queries, p.n_keys)
@@ -208,7 +208,7 @@ class _BackwardPass:
             (found,) = self._judged(zip(repeat(queries), blocks), slice(0, 1), [dq], n)
             yield len(numbers), [placed(found, head, numbers)]
 
-    def of_keys(self, kv_head: Head, rng: "np.random.Generator", n: int) -> Iterator[_Judged]:
+    def of_keys(self, kv_head: Head, rng: np.random.Generator, n: int) -> Iterator[_Judged]:
         """Check some rows of dk and dv in one head, likewise."""
         p = self.forward.problem
         shared = p.n_heads // p.n_kv_heads
@@ -273,7 +273,7 @@ class _BackwardPass:
                 dlse=queries.dlse, out=queries.out, lse=queries.lse,
             )  # fmt: skip
             terms = formula.evaluated(formula.exact(), n, [x.dtype for x in given])[wanted]
-            sums = list(map(add, sums, terms)) if sums else terms
+            sums = list(map(add, sums, terms, strict=True)) if sums else terms
             of_pairs = levels_of(queries.lse[0]) * np.broadcast_to(visible, (len(queries.numbers), len(keys.numbers)))
             levels = np.maximum(levels, of_pairs.max(axis=1 if wanted.start == 0 else 0, initial=0))
         return [due.judged_with_zeros(x, levels) for due, x in zip(sums, given, strict=True)]
@@ -286,7 +286,7 @@ def _finite(name: str, x: Floats) -> Floats:
 
 
 def _verified(
-    judge: Callable[[Head, "np.random.Generator", int], Iterable[_Judged]],
+    judge: Callable[[Head, np.random.Generator, int], Iterable[_Judged]],
     n_gradients: int,
     heads: list[Head],
     seed: int,

@@ -24,7 +24,7 @@ class Verification(Judgement):
     """
 
     n_rows: int = 0
-    lse: "Verification | None" = None
+    lse: Verification | None = None
     hints: tuple[str, ...] = ()
 
     @property

@@ -48,7 +48,7 @@ class Sample:
         return cls(n_rows, seed, workers, plan, step)
 
     def drawn(
-        self, n: int, critical: Integers, rng: "np.random.Generator", *additions: Callable[[Integers], Integers]
+        self, n: int, critical: Integers, rng: np.random.Generator, *additions: Callable[[Integers], Integers]
     ) -> Iterator[Integers]:
         """Choose some of n rows, sort them, and yield them in parts that take little memory.
 

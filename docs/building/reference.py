@@ -280,7 +280,7 @@ def _signature(name: str, value: Any, width: float = inf) -> str | None:
         return None
     try:
         signature = inspect.signature(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     words: list[str] = []
     keywords: list[str] = []

@@ -93,7 +93,7 @@ def _whole(answer: Any) -> int:
 def _number(answer: Any) -> float:
     try:
         value = float(answer) if _is_number(answer) else math.nan
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         value = math.nan
     if not math.isfinite(value):
         raise WrongFormError(f"and {_shown(answer)}")

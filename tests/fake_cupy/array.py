@@ -33,7 +33,7 @@ class ndarray:  # noqa: N801
     __array_priority__ = 100
     __hash__ = None  # type: ignore[assignment]
     data: MemoryPointer
-    base: "ndarray | None"
+    base: ndarray | None
     _view: np.ndarray
 
     def __init__(
@@ -56,7 +56,7 @@ class ndarray:  # noqa: N801
         self._view = np.ndarray(shape, dtype, block.buffer, at, strides, order=None if strides else order)
 
     @classmethod
-    def _of(cls, view: np.ndarray, owner: "ndarray") -> "ndarray":
+    def _of(cls, view: np.ndarray, owner: ndarray) -> ndarray:
         """Make an array that shares memory with another."""
         array = cls.__new__(cls)
         array._view, array.base = view, owner if owner.base is None else owner.base
@@ -65,7 +65,7 @@ class ndarray:  # noqa: N801
         return array
 
     @classmethod
-    def _borrowed(cls, view: np.ndarray, owner: Any) -> "ndarray":
+    def _borrowed(cls, view: np.ndarray, owner: Any) -> ndarray:
         """Make an array over memory that another library owns."""
         if view.size == 0:
             with Device(owner.__dlpack_device__()[1]):
@@ -191,7 +191,7 @@ class ndarray:  # noqa: N801
         return float(self.get())
 
     # ------------------------------------------------------------------------------------ on the device
-    def __getitem__(self, index: Any) -> "ndarray":
+    def __getitem__(self, index: Any) -> ndarray:
         return functions.view("getitem", _item, (self, _on_device(index)), {})
 
     def __setitem__(self, index: Any, value: Any) -> None:
@@ -200,7 +200,7 @@ class ndarray:  # noqa: N801
             target, index = ndarray._of(_item(self._view, index), self), ...
         functions.call("setitem", _set_item, (target, _on_device(index), value), {}, written=(0,))
 
-    def __iter__(self) -> Iterator["ndarray"]:
+    def __iter__(self) -> Iterator[ndarray]:
         return (self[i] for i in range(len(self)))
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
@@ -219,21 +219,21 @@ class ndarray:  # noqa: N801
 
     def astype(
         self, dtype: Any, order: str = "K", casting: Any = None, subok: Any = None, copy: bool = True
-    ) -> "ndarray":
+    ) -> ndarray:
         if not copy and self.dtype == np.dtype(dtype):
             return self
         return functions.call("astype", lambda a: a.astype(dtype, order), (self,), {})
 
-    def copy(self, order: str = "C") -> "ndarray":
+    def copy(self, order: str = "C") -> ndarray:
         return functions.call("copy", np.array, (self,), {"order": order})
 
-    def view(self, dtype: Any = None, array_class: Any = None) -> "ndarray":
+    def view(self, dtype: Any = None, array_class: Any = None) -> ndarray:
         return ndarray._of(self._view.view(self.dtype if dtype is None else dtype), self)
 
-    def __copy__(self) -> "ndarray":
+    def __copy__(self) -> ndarray:
         return self.copy()
 
-    def __deepcopy__(self, memo: Any) -> "ndarray":
+    def __deepcopy__(self, memo: Any) -> ndarray:
         with self.device:
             return self.copy()
 

@@ -24,7 +24,7 @@ class Device:
     def __repr__(self) -> str:
         return f"<CUDA Device {self.id}>"
 
-    def __enter__(self) -> "Device":
+    def __enter__(self) -> Device:
         before = now().device
         now().device = self.id
         _stack().append(before)
@@ -33,7 +33,7 @@ class Device:
     def __exit__(self, *args: object) -> None:
         now().device = _stack().pop()
 
-    def use(self) -> "Device":
+    def use(self) -> Device:
         now().device = self.id
         return self
 

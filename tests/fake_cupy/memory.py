@@ -66,7 +66,7 @@ class UnownedMemory(BaseMemory):
 class PooledMemory(BaseMemory):
     """Memory that returns to its pool when it is freed."""
 
-    def __init__(self, chunk: "Chunk", pool: "_Arenas", stream: int) -> None:
+    def __init__(self, chunk: Chunk, pool: _Arenas, stream: int) -> None:
         machine, self.device_id = now(), chunk.segment.device
         block = machine.add_block(chunk.size, self.device_id, chunk.history)
         self._own(block, lambda: pool.take_back(chunk, block, stream))
@@ -85,12 +85,12 @@ class MemoryPointer:
     def device(self) -> Device:
         return Device(self.device_id)
 
-    def __add__(self, offset: int) -> "MemoryPointer":
+    def __add__(self, offset: int) -> MemoryPointer:
         return MemoryPointer(self.mem, self.ptr - self.mem.ptr + offset)
 
     __radd__ = __add__
 
-    def __sub__(self, offset: int) -> "MemoryPointer":
+    def __sub__(self, offset: int) -> MemoryPointer:
         return self + -offset
 
     def _copy(self, target: Any, source: Any, size: int, kind: int, stream: Any, waits: bool) -> None:
@@ -100,10 +100,10 @@ class MemoryPointer:
             lane = machine.current_lane()
         machine.copy(*(_address(x) for x in (target, source)), size, kind, lane, waits)
 
-    def copy_from_device(self, src: "MemoryPointer", size: int) -> None:
+    def copy_from_device(self, src: MemoryPointer, size: int) -> None:
         self._copy(self, src, size, 4, None, True)
 
-    def copy_from_device_async(self, src: "MemoryPointer", size: int, stream: Any = None) -> None:
+    def copy_from_device_async(self, src: MemoryPointer, size: int, stream: Any = None) -> None:
         self._copy(self, src, size, 4, stream, False)
 
     def copy_from_host(self, mem: Any, size: int) -> None:

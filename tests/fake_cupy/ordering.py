@@ -54,7 +54,7 @@ class Access:
     def is_solid(self) -> bool:
         return self.view is None or self.view.flags.c_contiguous
 
-    def overlaps(self, other: "Access") -> bool:
+    def overlaps(self, other: Access) -> bool:
         if self.high <= other.low or other.high <= self.low:
             return False
         if (self.is_solid and other.is_solid) or self.view is None or other.view is None:
@@ -64,7 +64,7 @@ class Access:
         except np.exceptions.TooHardError:
             return True
 
-    def replaces(self, old: "Access") -> bool:
+    def replaces(self, old: Access) -> bool:
         """Return whether every operation that races with `old`, an earlier access, also races with this one."""
         covers = self.low <= old.low and old.high <= self.high
         return covers and (self.writes or (self.lane == old.lane and not old.writes)) and self.is_solid
@@ -76,7 +76,7 @@ class Block:
 
     buffer: np.ndarray
     device: int | None
-    lane: "Lane | None"  # the stream that was current when it was allocated
+    lane: Lane | None  # the stream that was current when it was allocated
     history: list[Access] = field(default_factory=list)
     base: int = field(init=False)
     size: int = field(init=False)

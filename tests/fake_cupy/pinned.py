@@ -25,36 +25,25 @@ class PinnedMemory:
 
 
 class PinnedMemoryPointer:
-    """An address in pinned memory, which `np.frombuffer` and `memoryview` accept.
+    """An address in pinned memory, which `np.frombuffer` and `memoryview` accept."""
 
-    Classes written in Python can provide a buffer only from Python 3.12 on, so each pointer is also a `ctypes` array.
-    """
+    def __init__(self, mem: PinnedMemory, offset: int) -> None:
+        self.mem, self.ptr = mem, mem.ptr + offset
 
-    mem: PinnedMemory
-    ptr: int
-
-    def __new__(cls, mem: PinnedMemory, offset: int) -> "PinnedMemoryPointer":
-        size = mem.size - offset
-        kind = type("PinnedMemoryPointer", (PinnedMemoryPointer, ctypes.c_byte * size), {"__init__": _do_nothing})
-        pointer = kind.from_address(mem.ptr + offset) if size else object.__new__(PinnedMemoryPointer)
-        pointer.mem, pointer.ptr = mem, mem.ptr + offset
-        return pointer
+    def __buffer__(self, flags: int) -> memoryview:
+        return memoryview((ctypes.c_byte * self.size()).from_address(self.ptr))
 
     def __int__(self) -> int:
         return self.ptr
 
-    def __add__(self, offset: int) -> "PinnedMemoryPointer":
+    def __add__(self, offset: int) -> PinnedMemoryPointer:
         return PinnedMemoryPointer(self.mem, self.ptr - self.mem.ptr + offset)
 
-    def __sub__(self, offset: int) -> "PinnedMemoryPointer":
+    def __sub__(self, offset: int) -> PinnedMemoryPointer:
         return self + -offset
 
     def size(self) -> int:
         return self.mem.size - (self.ptr - self.mem.ptr)
-
-
-def _do_nothing(*args: object) -> None:
-    """Replace the initialiser of the `ctypes` array, which would write to the memory."""
 
 
 class PinnedMemoryPool:

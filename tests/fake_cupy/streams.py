@@ -16,7 +16,7 @@ class Event:
         self._has_time = not disable_timing
         self._mark: Mark | None = None
 
-    def record(self, stream: "Stream | None" = None) -> None:
+    def record(self, stream: Stream | None = None) -> None:
         lane = now().current_lane() if stream is None else stream._lane
         self._mark = now().record(lane)
 
@@ -41,7 +41,7 @@ def get_elapsed_time(start_event: Event, end_event: Event) -> float:
 class Stream:
     """A stream; `Stream.null` is the null stream of the current device."""
 
-    null: "Stream"
+    null: Stream
 
     def __init__(
         self, null: bool = False, non_blocking: bool = False, ptds: bool = False, priority: int | None = None
@@ -55,7 +55,7 @@ class Stream:
             self.ptr, self.device_id = lane.ptr, lane.device
 
     @classmethod
-    def from_external(cls, obj: Any) -> "Stream":
+    def from_external(cls, obj: Any) -> Stream:
         stream = cls(null=True)
         version, stream.ptr = obj.__cuda_stream__()
         assert version == 0
@@ -77,7 +77,7 @@ class Stream:
     def __cuda_stream__(self) -> tuple[int, int]:
         return 0, self.ptr
 
-    def __enter__(self) -> "Stream":
+    def __enter__(self) -> Stream:
         self.use()
         _entered().append((now().device, self))
         return self
@@ -87,7 +87,7 @@ class Stream:
         device, _ = _entered().pop()
         now().streams[device] = next((stream for at, stream in reversed(_entered()) if at == device), Stream.null)
 
-    def use(self) -> "Stream":
+    def use(self) -> Stream:
         now().streams[self._matching_device()] = self
         return self
 

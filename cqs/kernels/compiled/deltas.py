@@ -41,7 +41,7 @@ def _dot(typing, one, other, first, end):
             builder.store(builder.fadd(builder.load(sums), products), sums)
         terms = [builder.extract_element(builder.load(sums), index(n)) for n in range(STEP)]
         while len(terms) > 1:
-            terms = [*map(builder.fadd, terms[::2], terms[1::2])]
+            terms = [*map(builder.fadd, terms[::2], terms[1::2], strict=True)]
         return terms[0]
 
     return REAL(int64, int64, int64, int64), generate

@@ -38,7 +38,7 @@ class MaskArray(NamedTuple):
     n_sinks: int = 0
 
     @classmethod
-    def of(cls, mask: Mask) -> "MaskArray | None":
+    def of(cls, mask: Mask) -> MaskArray | None:
         """Return the array that a mask consists of, if any."""
         if type(mask) is KeyLists:
             return cls(mask.indices, Storage.PLAIN)

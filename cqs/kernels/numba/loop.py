@@ -58,7 +58,7 @@ class Loop(NamedTuple):
     pieces: int
 
     @classmethod
-    def of(cls, cut: CallCut, scale: float, dtype: str) -> "Loop":
+    def of(cls, cut: CallCut, scale: float, dtype: str) -> Loop:
         """Return the loop for scores and sums of this dtype, for which Numba must work."""
         loops, (of_queries, natural) = compiled("loops", dtype), natural_factors(scale, dtype)
         assert loops is not None
@@ -73,7 +73,7 @@ class Loop(NamedTuple):
             variation.summing, cut.pieces,
         )  # fmt: skip
 
-    def with_bias_moved(self, n_bytes: int) -> "Loop":
+    def with_bias_moved(self, n_bytes: int) -> Loop:
         """Return the same loop for a bias whose address is larger by so many bytes."""
         return self._replace(changes=self.changes.with_bias_moved(n_bytes))
 

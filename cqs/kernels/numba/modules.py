@@ -11,7 +11,6 @@ from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from types import FunctionType, ModuleType
-from typing import TypeVar
 
 from cqs.locks import awaited_by_forks
 
@@ -26,8 +25,6 @@ _PURPOSES = {"backward": "gradients in ", "maps": "attention maps in "}  # by mo
 _OF_ANY_DTYPE = "loops", "merging", "reading", "backward", "maps"
 MODULES = {"float32": (*_OF_ANY_DTYPE, "narrowing"), "float64": _OF_ANY_DTYPE}  # all that `compiled` is asked for
 _loading = awaited_by_forks()
-
-Loaded = TypeVar("Loaded")
 
 
 def missing() -> str | None:
@@ -146,7 +143,7 @@ def _announce(dtype: str, purpose: str) -> None:
     _log.warning("Numba compiles cqs %s. This takes 20 to 70 seconds, and is cached.", target)
 
 
-def _uninterrupted(load: Callable[[], Loaded]) -> Loaded:
+def _uninterrupted[Loaded](load: Callable[[], Loaded]) -> Loaded:
     """Load in a thread that Ctrl-C does not reach.
 
     An interrupt at the wrong moment would leave LLVM's lock taken, and other threads would deadlock. Here the first

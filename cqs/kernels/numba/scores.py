@@ -82,7 +82,7 @@ class Changes(NamedTuple):
         """Size of the arrays in bytes."""
         return self.of_heads.nbytes + self.slopes.nbytes + self.tokens.nbytes
 
-    def with_bias_moved(self, n_bytes: int) -> "Changes":
+    def with_bias_moved(self, n_bytes: int) -> Changes:
         """Return the same changes for a bias whose address is larger by so many bytes."""
         first, of_heads = Change._make(self.first), self.of_heads.copy()
         of_heads[:, 0] += n_bytes

@@ -61,7 +61,7 @@ class _Piece(NamedTuple):
     words: Words | None = None
     n_bytes: int = 0
 
-    def part(self, start: int, stop: int) -> "_Piece":
+    def part(self, start: int, stop: int) -> _Piece:
         """Return some keys of a piece that has no data about single rows."""
         return self._replace(first=self.first + start, columns=self.columns[start:stop])
 

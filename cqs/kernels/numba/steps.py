@@ -100,7 +100,7 @@ def tables_of_block(
     return replace(seen, pieces=seen.pieces.cut_to(most_keys)).in_parts(most_keys, most_bytes)
 
 
-def _seen_by(region: Region, sizes: Sequence[int], blocks: Sequence[range], most_bytes: int) -> "Seen | None":
+def _seen_by(region: Region, sizes: Sequence[int], blocks: Sequence[range], most_bytes: int) -> Seen | None:
     cases = layered_cases(region)
     if cases is None or [len(keys) for keys in region.keys] != list(sizes):
         return None
@@ -146,12 +146,12 @@ class Pieces(NamedTuple):
         """The length of each."""
         return self.last - self.first
 
-    def at(self, index: Integers | slice) -> "Pieces":
+    def at(self, index: Integers | slice) -> Pieces:
         """Return some of them."""
         columns: list[Any] = [column[index] for column in self]
         return Pieces(*columns)
 
-    def cut_to(self, most_keys: int) -> "Pieces":
+    def cut_to(self, most_keys: int) -> Pieces:
         """Return the same keys in pieces of at most `most_keys`."""
         n_parts = -(-self.n_keys // most_keys)
         parts = self.at(whole := np.repeat(np.arange(len(n_parts)), n_parts))

@@ -141,7 +141,7 @@ class Tables(NamedTuple):
         n_keys: Integers = keys_before[self.blocks[:, 3]] - keys_before[self.blocks[:, 2]]
         return n_keys
 
-    def split(self, most_keys: int) -> Iterator["Tables"]:
+    def split(self, most_keys: int) -> Iterator[Tables]:
         """Yield views with consecutive blocks whose `n_keys` sum to at most `most_keys`, or with a single block."""
         for some in groups_up_to(self.n_keys, most_keys):
             yield self._replace(blocks=self.blocks[some.start : some.stop])

@@ -88,7 +88,7 @@ class Extended(NDArrayOperatorsMixin):
     def __bool__(self) -> bool:
         return bool(self.parts.high)
 
-    def __getitem__(self, index: Any) -> "Extended":
+    def __getitem__(self, index: Any) -> Extended:
         return self._arranged(lambda part: part[index])
 
     @property
@@ -102,7 +102,7 @@ class Extended(NDArrayOperatorsMixin):
         return len(self.shape)
 
     @property
-    def mT(self) -> "Extended":  # noqa: N802
+    def mT(self) -> Extended:  # noqa: N802
         """The array with its last two axes swapped."""
         return self._arranged(np.matrix_transpose)
 
@@ -111,19 +111,19 @@ class Extended(NDArrayOperatorsMixin):
         with np.errstate(all="ignore"):
             return parts.rounded(self.parts).astype(dtype, copy=False)
 
-    def copy(self) -> "Extended":
+    def copy(self) -> Extended:
         """Return an array that changes of this one do not affect."""
         return Extended(self)
 
-    def reshape(self, *shape: Any) -> "Extended":
+    def reshape(self, *shape: Any) -> Extended:
         """Return the numbers in another shape."""
         return self._arranged(lambda part: part.reshape(*shape))
 
-    def trace(self, offset: int, axis1: int, axis2: int) -> "Extended":
+    def trace(self, offset: int, axis1: int, axis2: int) -> Extended:
         """Return the sums of a diagonal."""
         return self._arranged(lambda part: part.diagonal(offset, axis1, axis2)).sum(-1)
 
-    def sum(self, axis: Any, *, keepdims: bool = False) -> "Extended":
+    def sum(self, axis: Any, *, keepdims: bool = False) -> Extended:
         """Return the sums over some axes."""
         return self._reduced(sums.total, axis, keepdims)
 
@@ -132,10 +132,10 @@ class Extended(NDArrayOperatorsMixin):
         chosen: Any = self if where is True else np.where(where, self, -np.inf)
         return np.maximum(chosen._reduced(parts.largest, axis, keepdims), initial)
 
-    def _reduced(self, reduction: Callable[[Parts, Any], Parts], axis: Any, keepdims: bool) -> "Extended":
+    def _reduced(self, reduction: Callable[[Parts, Any], Parts], axis: Any, keepdims: bool) -> Extended:
         with np.errstate(all="ignore"):
             kept = Extended(reduction(self.parts, axis))
         return kept if keepdims else kept._arranged(lambda part: part.squeeze(axis))
 
-    def _arranged(self, arrange: Callable[[Any], Any]) -> "Extended":
+    def _arranged(self, arrange: Callable[[Any], Any]) -> Extended:
         return Extended(Parts(*map(arrange, self.parts)))
