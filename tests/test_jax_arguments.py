@@ -46,8 +46,7 @@ def test_float64_that_a_callback_gets_as_float32_is_explained(monkeypatch: pytes
         return function(*jax.tree.map(lambda x: np.zeros(x.shape, np.float32), arrays))
 
     monkeypatch.setattr(jax, "pure_callback", on_another_thread)
-    home = jax if hasattr(jax, "enable_x64") else pytest.importorskip("jax.experimental")
-    with home.enable_x64(True), pytest.raises(cqs.errors.DTypeError, match=r"jax\.config\.update"):
+    with jax.enable_x64(True), pytest.raises(cqs.errors.DTypeError, match=r"jax\.config\.update"):
         attend(X[:, :5].astype(np.float64))
 
 

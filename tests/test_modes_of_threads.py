@@ -62,8 +62,7 @@ def test_float64_of_jax() -> None:
         dtypes.add(jax.numpy.asarray(score).dtype.name)
         return score
 
-    home = jax if hasattr(jax, "enable_x64") else pytest.importorskip("jax.experimental")
-    with home.enable_x64(True), ThreadPoolExecutor(2) as pool:
+    with jax.enable_x64(True), ThreadPoolExecutor(2) as pool:
         for place in ({"engine": LocalEngine(3)}, {"engine": pool}, {"devices": [HostDevice(), HostDevice()]}):
             cqs.attention(X, X, X, workers=7, score_mod=converted, **place)
     assert dtypes == {"float64"}

@@ -53,16 +53,11 @@ def _without_numpy(x: Any) -> Any:
     return torch.as_tensor(x) if isinstance(x, (np.ndarray, np.integer)) else x
 
 
-@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]  # PyTorch 2.10 would trace it as True
-def _may_be_exported() -> bool:
-    return torch.compiler.is_exporting()
-
-
 def kept_for_backward(array: Array) -> Array:
     """Copy the array of a mask for the backward pass, but not what `expand` has repeated.
 
     Only `torch.compile` checks that strides stay the same. In other graphs, PyTorch watches the tensor for changes.
     """
-    if _may_be_exported() or not (torch.compiler.is_compiling() and torch.is_grad_enabled()):
+    if torch.compiler.is_exporting() or not (torch.compiler.is_compiling() and torch.is_grad_enabled()):
         return array
     return copy_of(unexpanded(array)).expand(array.shape)

@@ -33,28 +33,21 @@ def axes_of(arrays: Any) -> frozenset[str]:
     """Return the mesh axes of `jax.shard_map` over which any of the arrays varies."""
     import jax
 
-    kinds = [jax.typeof(x) for x in jax.tree.leaves(arrays)]
-    types = [getattr(kind, "manual_axis_type", None) for kind in kinds]  # since JAX 0.10; before, `vma` of the type
-    return frozenset().union(
-        *(t.varying if t else getattr(kind, "vma", ()) for t, kind in zip(types, kinds, strict=True))
-    )
+    return frozenset().union(*(jax.typeof(x).manual_axis_type.varying for x in jax.tree.leaves(arrays)))
 
 
 def varying(x: Array, axes: frozenset[str]) -> Array:
     """Mark an array as varying over mesh axes."""
     import jax
 
-    if not axes:
-        return x
-    cast = getattr(jax.lax, "pcast", None)
-    return cast(x, tuple(axes), to="varying") if cast else jax.lax.pvary(x, tuple(axes))
+    return jax.lax.pcast(x, tuple(axes), to="varying") if axes else x
 
 
 def sharded_like(x: Array, like: Array, stop: int | None = None) -> Array:
     """Divide an array like the axes `[:stop]` of another, on a mesh whose shardings are part of the types."""
     import jax
 
-    sharding = jax.typeof(like).sharding if hasattr(jax, "reshard") else None
-    if sharding is None or not sharding.mesh.explicit_axes:
+    sharding = jax.typeof(like).sharding
+    if not sharding.mesh.explicit_axes:
         return x
     return jax.reshard(x, sharding.update(spec=jax.sharding.PartitionSpec(*tuple(sharding.spec)[:stop])))

@@ -7,7 +7,6 @@ from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from math import prod
-from queue import SimpleQueue
 from typing import Any
 
 from cqs.backend import Device, Download, Session, TimedSession
@@ -75,7 +74,6 @@ class DeviceEngine:
         """Run the tasks on several devices, each with its own thread, and pass on results in the plan's order."""
         turns, stop = Turns(accept, drawn.tasks, _most_waiting(drawn.plan) * len(self.devices)), threading.Event()
         failures: list[BaseException] = []
-        ended: SimpleQueue[None] = SimpleQueue()
         modes = Modes.of_this_thread()
 
         def work(device: Device, name: str) -> None:
@@ -86,7 +84,6 @@ class DeviceEngine:
                 failures.append(error)
                 drawn.close()
                 turns.close()
-            ended.put(None)
 
         named = zip(self.devices, numbered(device.name for device in self.devices), strict=True)
         threads = [
@@ -96,8 +93,8 @@ class DeviceEngine:
         try:
             for thread in threads:
                 thread.start()
-            for _ in threads:
-                ended.get()  # not `join`: in Python 3.11, Ctrl-C in it makes a running thread count as ended
+            for thread in threads:
+                thread.join()
         finally:
             stop.set()
             drawn.close()

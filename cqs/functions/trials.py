@@ -27,7 +27,6 @@ def ignoring_errors() -> Iterator[None]:
         yield
     except Exception as error:
         pass_on_interrupt(error)
-        error.__traceback__ = None  # in Python 3.12, it is in a cycle that keeps the arrays of all callers
 
 
 class _InThisThread:

@@ -120,7 +120,7 @@ def _remedy() -> str:
 
     if all(any(distributions(name=name)) for name in _PACKAGES):
         cause = f"{' and '.join(_PACKAGES)} overwrite each other"
-        command = 'pip install "cqs-attention[cuda13]" "torch>=2.11"'
+        command = 'pip install "cqs-attention[cuda13,torch]"'
         return f"{cause}: install CuPy and torch for the same CUDA in a new environment, as by {command}"
     return _INSTALL
 

@@ -85,7 +85,6 @@ def tolerated() -> Iterator[None]:
     except OSError as error:
         if error.errno is None:
             raise
-        error.__traceback__ = None  # in Python 3.12, it is in a cycle that keeps the arrays of all callers
 
 
 def refresh(folders: Iterable[Path]) -> None:
