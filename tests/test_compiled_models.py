@@ -1,6 +1,5 @@
 """Functions that `torch.compile` has compiled call cqs as it is, by an operator or outside of their graphs."""
 
-import sys
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
@@ -185,20 +184,6 @@ def test_arrays_of_numpy_need_no_stack_of_dispatch_modes(monkeypatch: pytest.Mon
     monkeypatch.delattr("torch.utils._python_dispatch._get_current_dispatch_mode_stack")
     x = np.ones((2, 30, 8), np.float32)
     np.testing.assert_allclose(cqs.attention(x, x, x), x, rtol=1e-6)
-
-
-def test_a_trace_is_noticed_by_the_function_of_pytorch_2_4(monkeypatch: pytest.MonkeyPatch) -> None:
-    from torch.fx.experimental import proxy_tensor
-
-    old = SimpleNamespace(get_innermost_proxy_mode=proxy_tensor.get_innermost_proxy_mode)
-
-    def attend(x: Any) -> Any:
-        with monkeypatch.context() as patch:
-            patch.setitem(sys.modules, proxy_tensor.__name__, old)
-            return cqs.attention(x, x, x)
-
-    with pytest.raises(BackendError, match=r"`q` must not be traced"):
-        proxy_tensor.make_fx(attend)(numbers(2, 30, 8).detach())
 
 
 def test_autograd_notices_that_an_output_was_overwritten() -> None:

@@ -67,12 +67,15 @@ def test_an_output_in_a_file_and_its_inputs_are_not_kept(name: str, tmp_path: Pa
     assert all(map(is_freed_soon, references))
 
 
+@pytest.mark.usefixtures("without_collector")
 @pytest.mark.parametrize("suppressing", [tolerated, ignoring_errors])
-def test_a_suppressed_error_has_no_frames_whatever_the_version_of_python(suppressing: Callable[[], Any]) -> None:
-    error = OSError(errno.ENOENT, "missing")
-    with suppressing():
-        raise error
-    assert error.__traceback__ is None
+def test_a_suppressed_error_does_not_keep_the_arrays_of_callers(suppressing: Callable[[], Any]) -> None:
+    def fail(x: Any) -> weakref.ref[Any]:
+        with suppressing():
+            raise OSError(errno.ENOENT, "missing")
+        return weakref.ref(x)
+
+    assert fail(np.ones(3))() is None
 
 
 @pytest.mark.parametrize("with_tangents", [False, True])
