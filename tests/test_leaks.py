@@ -75,7 +75,8 @@ def test_a_suppressed_error_does_not_keep_the_arrays_of_callers(suppressing: Cal
             raise OSError(errno.ENOENT, "missing")
         return weakref.ref(x)
 
-    assert fail(np.ones(3))() is None
+    reference = fail(np.ones(3))  # pytest would keep the parts of an assertion
+    assert reference() is None
 
 
 @pytest.mark.parametrize("with_tangents", [False, True])
