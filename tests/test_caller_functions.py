@@ -6,6 +6,7 @@ import warnings
 from bdb import BdbQuit
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
 from types import ModuleType
@@ -20,6 +21,7 @@ from cqs.errors import BackendError, OptionError
 from cqs.functions.calling import as_tensor
 from cqs.functions.probing import needed_calling, some_tokens
 from cqs.masks import Predicate
+from cqs.testing import assert_exact
 
 H, T = 4, 256
 X = np.random.default_rng(0).standard_normal((H, T, 16)).astype(np.float32)
@@ -363,3 +365,16 @@ def test_what_catches_any_error_near_such_functions_first_passes_on_quit(package
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ExceptHandler) and node.type and ast.unparse(node.type) == "Exception":
                 assert ast.unparse(node.body[0]) == f"pass_on_interrupt({node.name})", f"{path}:{node.lineno}"
+
+
+def test_annotations_may_name_what_only_type_checkers_import() -> None:
+    def doubled(score: Tensor, b: int, h: int, i: Tensor, j: Tensor) -> Tensor:  # noqa: F821
+        return 2 * score
+
+    def causal(b: int, h: int, i: torch.Tensor, j: np.Missing) -> Tensor:  # noqa: F821
+        return j <= i
+
+    found = cqs.attention(X, X, X, mask=Predicate(partial(causal)), score_mod=doubled, scale=0.5)
+    assert_exact(found, X, X, X, is_causal=True, scale=1)
+    with pytest.raises(OptionError, match=r"causal\(b: int, h: int, i: torch.Tensor, j: np.Missing\)"):
+        cqs.attention(X, X, X, score_mod=causal)

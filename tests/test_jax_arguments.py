@@ -104,3 +104,9 @@ def test_the_backward_pass_does_not_spend_time_on_checking_weights(monkeypatch: 
     monkeypatch.setattr("cqs.backward.call.warn_of_unfit_lse", lambda *given: checked.append(given))
     jax.grad(lambda x: attend(x).sum())(X).block_until_ready()
     assert not checked
+
+
+def test_an_old_version_of_jax_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jax, "__version__", "0.7.2")
+    with pytest.raises(BackendError, match=r"0\.12 or newer.*0\.7\.2.*cqs-attention\[jax\]"):
+        attend()

@@ -40,12 +40,13 @@ class Modes(NamedTuple):
         if self.is_inference and not own.is_inference and "torch" in sys.modules:
             stack.enter_context(import_module("torch").inference_mode())
         if {self.has_x64, own.has_x64} == {False, True}:
-            stack.enter_context(import_module("jax").enable_x64(self.has_x64))
+            home = import_module("jax" if hasattr(sys.modules["jax"], "enable_x64") else "jax.experimental")
+            stack.enter_context(home.enable_x64(self.has_x64))
         if own.may_use_amx and not self.may_use_amx:
             stack.enter_context(without_amx())
         return stack
 
 
 def hooks_of_saved_tensors(torch: Any) -> tuple[object, object] | None:
-    """Return the hooks that pack and unpack this thread's saved tensors, if any."""
+    """Return the hooks that pack and unpack this thread's saved tensors, if any. Older versions do not tell."""
     return getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)(True)

@@ -1,6 +1,7 @@
 """The parameters of a caller's function, and errors that explain them."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -19,7 +20,8 @@ def described(function: Callable[..., Any]) -> str:
     >>> described(lambda q_idx, k_idx: True)
     '<lambda>(q_idx, k_idx)'
     """
-    return f"{getattr(function, '__name__', repr(function))}{_signature(function)}"
+    parameters = _signature(function).format(quote_annotation_strings=False)
+    return f"{getattr(function, '__name__', repr(function))}{parameters}"
 
 
 @contextmanager
@@ -70,9 +72,12 @@ def takes(function: Callable[..., Any], n: int) -> bool:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return a function's own signature; that of the function that it wraps only if it takes `*args`, or has none."""
+    """Return a function's own signature; that of the function that it wraps only if it takes `*args`, or has none.
+
+    Annotations are not evaluated, since they may name what only type checkers import.
+    """
     with suppress(ValueError):
-        own = inspect.signature(function, follow_wrapped=False)
+        own = inspect.signature(function, follow_wrapped=False, annotation_format=Format.STRING)
         if all(x.kind is not x.VAR_POSITIONAL for x in own.parameters.values()):
             return own
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.STRING)

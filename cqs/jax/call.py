@@ -84,8 +84,8 @@ def attention(
     ------
     ShapeError, DTypeError, OptionError, BackendError, QuorumError, BudgetError
         In the cases in which `cqs.attention` raises them, when the function is traced; or if q, k or v is not a JAX
-        array; or for a derivative of the gradients. If `memory` is too small for a backward pass, a vectorised call
-        or the values of a traced mask, JAX raises its own error at run time, which includes this message.
+        array; for JAX before 0.12; or for a derivative of the gradients. If `memory` is too small for a backward pass,
+        a vectorised call or the values of a traced mask, JAX raises its own error at run time, with this message in it.
 
     Notes
     -----
@@ -100,6 +100,7 @@ def attention(
         _check_array(name, x)
     import jax
 
+    _check_version(jax.__version__)
     problem = AttentionProblem.of(q, k, v)
     heads, T, S = (*problem.batch, problem.n_heads), problem.n_queries, problem.n_keys
     full = {"bias": (*heads, T, S), "table": (*heads, problem.n_distances), "sink_logits": heads}
@@ -134,6 +135,11 @@ def attention(
         function = _differentiable(*fixed)
     out, lse = function(*varying_alike((q, k, v, arrays)))
     return (out, lse) if return_lse else out
+
+
+def _check_version(version: str) -> None:
+    if tuple(map(int, version.split(".")[:2])) < (0, 12):
+        raise BackendError.of("jax", "be 0.12 or newer", version, 'pip install "cqs-attention[jax]"')
 
 
 def _check_array(name: str, x: Any) -> None:
