@@ -7,6 +7,7 @@ import pkgutil
 import re
 from pathlib import Path
 from types import FunctionType, ModuleType
+from typing import get_overloads
 
 import pytest
 
@@ -84,7 +85,8 @@ def test_annotations_can_be_evaluated(name: str) -> None:
     """Else `inspect.signature` fails, and so do the tools that call it."""
     own = [x for x in vars(imported(name)).values() if getattr(x, "__module__", None) == name]
     members = [member for x in own if inspect.isclass(x) for member in vars(x).values()]
-    for x in (*own, *members):
+    overloads = [form for x in (*own, *members) if isinstance(x, FunctionType) for form in get_overloads(x)]
+    for x in (*own, *members, *overloads):
         if isinstance(x, FunctionType | type):
             inspect.get_annotations(x)
 
