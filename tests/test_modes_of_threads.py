@@ -4,9 +4,11 @@ import pickle
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,7 @@ import pytest
 
 import cqs
 from cqs.backend import HostDevice
+from cqs.backend.modes import Modes
 from cqs.engines import LocalEngine
 from cqs.masks import Dense, Predicate
 from cqs.scores import Scores
@@ -66,6 +69,15 @@ def test_float64_of_jax() -> None:
         for place in ({"engine": LocalEngine(3)}, {"engine": pool}, {"devices": [HostDevice(), HostDevice()]}):
             cqs.attention(X, X, X, workers=7, score_mod=converted, **place)
     assert dtypes == {"float64"}
+
+
+def test_float64_is_shared_beside_a_jax_that_is_too_old_for_cqs(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[bool] = []
+    experimental = SimpleNamespace(enable_x64=lambda on: nullcontext(asked.append(on)))
+    monkeypatch.setitem(sys.modules, "jax", SimpleNamespace(config=SimpleNamespace(jax_enable_x64=False)))
+    monkeypatch.setitem(sys.modules, "jax.experimental", experimental)
+    with Modes.of_this_thread()._replace(has_x64=True).entered():
+        assert asked == [True]
 
 
 def looked_up(table: Any, *indices: Any) -> Any:

@@ -40,6 +40,7 @@ class Modes(NamedTuple):
         if self.is_inference and not own.is_inference and "torch" in sys.modules:
             stack.enter_context(import_module("torch").inference_mode())
         if {self.has_x64, own.has_x64} == {False, True}:
+            # calls with NumPy arrays must work beside any version of JAX
             home = import_module("jax" if hasattr(sys.modules["jax"], "enable_x64") else "jax.experimental")
             stack.enter_context(home.enable_x64(self.has_x64))
         if own.may_use_amx and not self.may_use_amx:
