@@ -3,7 +3,8 @@
 Without a driver, `libcuda.so.1` may be a stub whose functions all return an error, except `cuLibraryLoadData` and
 `cuLibraryGetKernel`, which return 0 and a handle that is not null. Without it or `nvidia-cudnn-frontend`, as in CI,
 these tests are skipped; `test_cudnn_kernel.py` runs the same construction on a fake. All graphs are built by cuDNN 9.19
-with frontends 1.28 and 1.35, and by 9.29 with 1.35. That a graph is built does not show that its code is right.
+with frontends 1.28 and 1.35, by 9.29 with 1.35, and by 9.30 with 1.36. That a graph is built does not show that its
+code is right.
 """
 
 import ctypes
