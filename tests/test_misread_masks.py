@@ -197,6 +197,10 @@ def test_no_other_field_of_a_plan_gets_its_default(part: str, name: str) -> None
         (partial(cqs.attention, *QKV, mask=SPARSE), "their numbers as `KeyLists`"),
         (partial(KeyLists, SPARSE), "give the columns of each row's entries"),
         (partial(cqs.attention, *QKV, bias=QKV[0, ..., 0]), r"for each key is `x\[\.\.\., None, :\]`"),
+        (partial(cqs.attention, *QKV, bias=[ALiBi.standard(4), np.ones((1, 40))]), "into one more column of k"),
+        (partial(cqs.attention, *QKV, mask=Documents([10, 30, 40])), r"give `np.diff\(ends, prepend=0\)`"),
+        (partial(cqs.attention, *QKV, mask=KeyLists(np.ones((2, 90), int))), "of an `edge_index`, put the sources"),
+        (partial(cqs.attention, *QKV.swapaxes(-3, -2), mask=cqs.masks.Neighborhood((5, 8), 3)), "swap them in q, k"),
     ],
 )
 def test_other_forms_of_a_sparse_pattern_are_refused_with_the_one_to_use(call: Any, advice: str) -> None:

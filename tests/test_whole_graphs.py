@@ -10,7 +10,7 @@ import pytest
 import cqs
 from cqs.autograd import attention, replace_sdpa, scaled_dot_product_attention
 from cqs.errors import BackendError, DTypeError, ShapeError
-from cqs.masks import Documents
+from cqs.masks import Documents, Ranges
 from cqs.scores import ALiBi
 
 pytestmark = pytest.mark.lengthy
@@ -160,3 +160,19 @@ def test_export_names_an_option_that_is_a_tensor(name: str) -> None:
 
     with pytest.raises(cqs.errors.OptionError, match=f"`{name}` must be a number of Python in a trace or an export"):
         torch.export.export(Layer(), (torch.ones(2, 8, 8), torch.tensor(0.3)), strict=False)
+
+
+@pytest.mark.parametrize("name", ["made before", "of many tensors"])
+def test_the_error_for_a_mask_that_no_graph_takes_says_what_to_do(name: str) -> None:
+    x, tokens = numbers(2, 12, 4), torch.arange(12)
+    before = Ranges(tokens, tokens + 2)
+
+    def layer(x: Any) -> Any:
+        mask = before if name == "made before" else Ranges(tokens, tokens + 1)
+        for n in range(4 * (name == "of many tensors")):
+            mask = mask | Ranges(tokens - 2 * n, tokens - 2 * n + 1)
+        return attention(x, x, x, mask=mask)
+
+    with pytest.raises(RuntimeError, match="Make masks inside the compiled function, of at most eight tensors"):
+        compiled(layer)(x)
+    assert torch.equal(compiled(layer, fullgraph=False)(x), layer(x))

@@ -198,8 +198,11 @@ class Documents(Deferrable):
         remedy = "count the tokens of each document that are there"
         if noun == "keys" and self.key_lengths is None:
             remedy = "give `key_lengths` as well, where documents have other keys than queries"
-        if lengths[0] == 0 and lengths[-1] == n and list(lengths) == sorted(lengths):
-            remedy = "if they say where documents begin and end, as `cu_seqlens`, give `np.diff` of them"
+        if lengths[-1] == n and list(lengths) == sorted(lengths):
+            if lengths[0] == 0:
+                remedy = "if they say where documents begin and end, as `cu_seqlens`, give `np.diff` of them"
+            else:
+                remedy += "; if they say where documents end, give `np.diff(ends, prepend=0)`"
         raise ShapeError.of(name, rule, f"{sum(lengths)} in {len(lengths)} documents{where}", remedy)
 
     @property

@@ -121,6 +121,8 @@ class KeyLists(Deferrable):
             remedy = "for (B, T, K) add an axis of heads, `x[:, None]`; repeat lists of key heads for their query heads"
             if self.indices.shape[-2] not in (1, n_queries):
                 remedy = f"give a row of keys for each of the {n_queries} queries, whose axis in q is the last but one"
+                if self.indices.shape[:-1] == (2,):
+                    remedy += "; of an `edge_index`, put the sources of each target in a row, and fill it up with -1"
             raise ShapeError.of("indices", rule, f"lists for {self.indices.shape[:-1]}", remedy)
         lead = unexpanded(self.indices).shape[:-2]
         lists = self.indices[tuple(map(slice, lead))]

@@ -38,7 +38,7 @@ class Ranges(Deferrable):
     starts, stops : int, or array of int
         First key that each query sees, and the one after the last. Both must broadcast to `(*B, H, T)`, and are copied.
         They may lie before the first key or after the last one. A query whose range is empty has output 0 and
-        log-sum-exp -inf.
+        log-sum-exp -inf. A range that starts after its stop is empty: for one that wraps around, join two by `|`.
 
     Notes
     -----
