@@ -78,6 +78,9 @@ nav:
       - Resume a run, and share it: how-to/jobs.md
       - Containers and services: how-to/services.md
       - Gradients: how-to/gradients.md
+      - Training in PyTorch: how-to/autograd.md
+      - Trained functions of scores: how-to/trained-scores.md
+      - Compiled and exported models: how-to/compiled-models.md
       - Check a result: how-to/check-a-result.md
       - Experiments of your own: how-to/experiments.md
   - What it does: features.md
@@ -107,5 +110,16 @@ nav:
       - api/devices.md
       - api/watching.md
       - api/errors.md
-  - Decisions: decisions/README.md
+  - Decisions:
+      - decisions/README.md
+      - decisions/versions.md
+      - decisions/compiled-kernel.md
+      - decisions/numpy-kernel.md
+      - decisions/quorums.md
+      - decisions/plans.md
+      - decisions/jobs-and-gradients.md
+      - decisions/masks.md
+      - decisions/checks.md
+      - decisions/browser.md
+      - decisions/gpus.md
   - Glossary: glossary.md
