@@ -18,26 +18,19 @@ __all__ = [
 ]
 
 _torch: Any = None  # PyTorch, if a call has found it
-_NOT_TRACED = "this part of cqs needs numbers, so it runs between two graphs; `cqs.autograd.attention` is an operator"
 
 
 def untraced[Function: Callable[..., Any]](
-    function: Function, instead: Callable[..., Any] | None = None, reason: str = _NOT_TRACED
+    function: Function, instead: Callable[..., Any] | None = None, declined: str = ""
 ) -> Function:
     """Decorate a function so that compiled PyTorch functions call it as it is.
 
     `torch.compile` would otherwise trace all the Python and NumPy code inside, part by part, and fail in some of it.
     `instead` is a function of the same arguments that may be traced, by `torch.compile` or by a mode that records what
-    PyTorch does. If it returns anything but None, the function itself is not called. PyTorch shows the `reason` where
-    it ends a graph, as in its error for `fullgraph=True`.
+    PyTorch does. If it returns anything but None, the function itself is not called. Otherwise the graph ends, and
+    PyTorch shows the text `declined` in its error for `fullgraph=True`.
     """
     disabled: list[Function] = []  # made once, since that takes longer than making a mask
-
-    @constant_in_graphs
-    def disable() -> bool:
-        if not disabled:
-            disabled.append(_loaded().compiler.disable(function, reason=reason))
-        return True
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -48,11 +41,15 @@ def untraced[Function: Callable[..., Any]](
             result = instead(*args, **kwargs)
             if result is not None:
                 return result
-        # `torch.compile` may have given up on this function, and still trace those that it calls
-        if not (is_compiling or (hasattr(compiler, "disable") and _is_compiler_imported())):
+        if is_compiling:
+            if declined:  # else the error tells the caller to move the `disable` below
+                torch._dynamo.graph_break(msg=declined)
+            return compiler.disable(function)(*args, **kwargs)
+        if not (hasattr(compiler, "disable") and _is_compiler_imported()):
             return function(*args, **kwargs)
-        if is_compiling or not disabled:  # the compiler would remember that the list is empty
-            disable()
+        # `torch.compile` may have given up on this function, and still trace those that it calls
+        if not disabled:
+            disabled.append(compiler.disable(function))
         return disabled[0](*args, **kwargs)
 
     return cast(Function, call)

@@ -200,7 +200,7 @@ def test_no_other_field_of_a_plan_gets_its_default(part: str, name: str) -> None
         (partial(cqs.attention, *QKV, bias=[ALiBi.standard(4), np.ones((1, 40))]), "into one more column of k"),
         (partial(cqs.attention, *QKV, mask=Documents([10, 30, 40])), r"give `np.diff\(ends, prepend=0\)`"),
         (partial(cqs.attention, *QKV, mask=KeyLists(np.ones((2, 90), int))), "of an `edge_index`, put the sources"),
-        (partial(cqs.attention, *QKV.swapaxes(-3, -2), mask=cqs.masks.Neighborhood((5, 8), 3)), "swap them in q, k"),
+        (partial(cqs.attention, *QKV.swapaxes(-3, -2), mask=cqs.masks.Neighborhood((5, 8), 3)), r"them: `q\.swapaxes"),
     ],
 )
 def test_other_forms_of_a_sparse_pattern_are_refused_with_the_one_to_use(call: Any, advice: str) -> None:

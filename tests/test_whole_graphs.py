@@ -1,5 +1,7 @@
 """What PyTorch has to trace in one piece: exported models, its own layers, and functions with `fullgraph=True`."""
 
+import subprocess
+import sys
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -176,3 +178,19 @@ def test_the_error_for_a_mask_that_no_graph_takes_says_what_to_do(name: str) -> 
     with pytest.raises(RuntimeError, match="Make masks inside the compiled function, of at most eight tensors"):
         compiled(layer)(x)
     assert torch.equal(compiled(layer, fullgraph=False)(x), layer(x))
+
+
+def test_the_first_mask_of_a_process_may_be_made_in_a_compiled_function() -> None:
+    script = """
+import torch
+from cqs.autograd import attention
+from cqs.masks import Ranges
+
+def layer(x):
+    return attention(x.sin(), x, x, mask=Ranges(0, 4)).cos()
+
+graphs = []
+torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)(torch.ones(1, 8, 4))
+assert graphs
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)

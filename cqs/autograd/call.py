@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 __all__ = ["attention", "attention_by_tokens", "check_backend", "is_differentiated"]
 
 _NO_OPERATOR = (
-    "the operator of cqs does not take these arguments, so the call runs between two graphs. Make masks inside the "
-    "compiled function, of at most eight tensors, and leave out `score_mod`, `Predicate` and `engine`; or compile "
-    "without `fullgraph=True`. An invalid argument gets its own error in a call that is not compiled"
+    "The operator of cqs does not take these arguments, so the call runs between two graphs. Make masks inside the "
+    "compiled function, of at most eight tensors; give `scale` and `softcap` as floats; and leave out `score_mod`, "
+    "`Predicate` and `engine`. Or compile without `fullgraph=True`: an invalid argument then gets its own error."
 )
 
 
@@ -65,7 +65,7 @@ def attention(
 def attention(
     q: Array, k: Array, v: Array, *, return_lse: bool, **options: Unpack[_Options]
 ) -> "Tensor | tuple[Tensor, Tensor]": ...
-@partial(untraced, instead=_in_graph, reason=_NO_OPERATOR)
+@partial(untraced, instead=_in_graph, declined=_NO_OPERATOR)
 def attention(
     q: Array,
     k: Array,
@@ -156,7 +156,7 @@ def attention(
 _DEFAULTS: dict[str, Any] = unwrap(attention).__kwdefaults__
 
 
-@partial(untraced, instead=_in_graph, reason=_NO_OPERATOR)
+@partial(untraced, instead=_in_graph, declined=_NO_OPERATOR)
 def attention_by_tokens(q: Array, k: Array, v: Array, **options: Any) -> Any:
     """Compute `attention` for a caller who then transposes heads and tokens. The output may have either layout."""
     return _attention(q, k, v, by_tokens=True, **_DEFAULTS | options)

@@ -194,7 +194,7 @@ class Neighborhood(Deferrable):
             got = f"{self._n_tokens} ({self.n_before} + {' x '.join(map(str, self.shape))} + {self.n_after})"
             remedy = "flatten the grid into the axis of tokens, and count others by `n_before` and `n_after`"
             if n_heads == self._n_tokens:
-                remedy = "if its axes are (tokens, heads, width), swap them in q, k and v: `q.swapaxes(-3, -2)`"
+                remedy += "; if the axes of q, k and v are (tokens, heads, width), swap them: `q.swapaxes(-3, -2)`"
             raise ShapeError.of("mask", rule, got, remedy)
         return self
 

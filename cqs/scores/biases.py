@@ -197,8 +197,9 @@ def check_bias(bias: Array | Relative, like: Array, problem: AttentionProblem) -
         if hasattr(bias, "to_numpy"):  # a table of pandas or Polars
             raise OptionError.of("bias", rule, type(bias).__name__, "give `x.to_numpy()`")
         if isinstance(bias, (list, tuple)) and any(isinstance(x, (ALiBi, Relative)) for x in bias):
-            remedy = "add the tables of biases by distance. Put a bias of each key into one more column of k, and 1 "
-            remedy += "into that of the scaled q, with `scale=1`. A `score_mod` can add any other"
+            remedy = "`stack` tables of `Relative` if each is for one head or batch entry, and add them if all apply. "
+            remedy += "Beside one, put a bias of each key into one more column of k, and 1 into that of the scaled q, "
+            remedy += "with `scale=1`. A `score_mod` can add any other"
             raise OptionError.of("bias", "be a single bias", f"a {type(bias).__name__} of {len(bias)}", remedy)
         if isinstance(bias, (list, tuple)) and any(getattr(x, "ndim", 0) > 1 for x in bias):
             remedy = "`stack` them if each is for one head or batch entry, and add them if all apply"
