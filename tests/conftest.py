@@ -37,6 +37,9 @@ os.environ["PYTHONSAFEPATH"] = "1"  # processes import the cqs that is tested, a
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "12")  # their idle threads must not spin while other tests run
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.pop("GLIBC_TUNABLES", None)  # of CI; they would add to the resident memory of a test's processes
+for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+    if int(os.environ.get(name) or 0) > 86_400:  # seconds; beyond 2^31 ms, httpcore2 2.19 raises an OverflowError
+        os.environ[name] = "86400"
 
 # Output must not depend on the terminal that the tests run in, nor on whether there is one
 os.environ["TERM"] = "xterm-256color"
