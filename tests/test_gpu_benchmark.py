@@ -19,7 +19,7 @@ SOURCE = Path(__file__).parents[1] / "benchmarks" / "gpu.py"
 
 
 @pytest.fixture
-def benchmark(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+def script(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     install(monkeypatch, n_devices=1, memory=1 << 28, eager=True)
     fake_cudnn.install(monkeypatch)
     spec = importlib.util.spec_from_file_location("benchmark_gpu", SOURCE)
@@ -31,15 +31,15 @@ def benchmark(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def run(benchmark: ModuleType, folder: Path, *options: str) -> dict[str, Any]:
+def run(script: ModuleType, folder: Path, *options: str) -> dict[str, Any]:
     path = folder / "new" / "gpu.json"
-    benchmark.main([*options, "--rounds", "1", "--out", str(path)])
+    script.main([*options, "--rounds", "1", "--out", str(path)])
     found: dict[str, Any] = json.loads(path.read_text())
     return found
 
 
-def test_it_runs_to_its_end(benchmark: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    found = run(benchmark, tmp_path, "--shortest", "16", "--longest", "64")
+def test_it_runs_to_its_end(script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    found = run(script, tmp_path, "--shortest", "16", "--longest", "64")
     printed = capsys.readouterr().out
     assert found["machine"]["gpu"] == "cuda:0 Fake GPU"
     assert found["machine"]["cudnn"] == sys.modules["cudnn"].backend_version()
@@ -62,11 +62,11 @@ def test_it_runs_to_its_end(benchmark: ModuleType, tmp_path: Path, capsys: pytes
 
 
 def test_contestants_that_are_missing_or_fail_are_named(
-    benchmark: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "WORKERS", (1, -1))
-    monkeypatch.setattr(benchmark, "_torch", lambda: None)
-    found = run(benchmark, tmp_path, "--shortest", "16", "--longest", "64", "--parts", "host", "float")
+    monkeypatch.setattr(script, "WORKERS", (1, -1))
+    monkeypatch.setattr(script, "_torch", lambda: None)
+    found = run(script, tmp_path, "--shortest", "16", "--longest", "64", "--parts", "host", "float")
     errors = {(row["part"], row["name"]): row["error"] for row in found["rows"] if "error" in row}
     peers = {("float", "torch"), ("host", "stream-cqsa 0.01 GiB"), ("host", "stream-cqsa 0.1 GiB")}
     assert set(errors) == {("float", "cqs W=-1"), *peers}
@@ -75,7 +75,7 @@ def test_contestants_that_are_missing_or_fail_are_named(
     assert "torch with CUDA is not installed" in capsys.readouterr().out
 
 
-def test_stream_cqsa_is_compared_under_the_same_budget(benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_cqsa_is_compared_under_the_same_budget(script: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without one, it calls PyTorch's attention for all that fits on the device."""
     budgets = []
 
@@ -84,31 +84,31 @@ def test_stream_cqsa_is_compared_under_the_same_budget(benchmark: ModuleType, mo
         return SimpleNamespace(cpu=lambda: q)
 
     monkeypatch.setitem(sys.modules, "stream_cqsa", SimpleNamespace(attention=attention))
-    monkeypatch.setattr(benchmark, "_torch", lambda: SimpleNamespace(from_numpy=lambda x: x))
-    monkeypatch.setattr(benchmark, "give_back_memory", lambda: None)
-    monkeypatch.setattr(benchmark, "BUDGETS", (0.01, 0.05, 0.1))
-    rows = benchmark.measure(benchmark.Case("host", 2, 32, 64, "float16", True), 1)
+    monkeypatch.setattr(script, "_torch", lambda: SimpleNamespace(from_numpy=lambda x: x))
+    monkeypatch.setattr(script, "give_back_memory", lambda: None)
+    monkeypatch.setattr(script, "BUDGETS", (0.01, 0.05, 0.1))
+    rows = script.measure(script.Case("host", 2, 32, 64, "float16", True), 1)
     assert budgets == ["0.01GiB", "0.1GiB"] * 2
     seconds = {row["name"]: row["seconds"] for row in rows}
-    found = [target["got"] for target in benchmark.targets(rows) if "stream-cqsa" in target["what"]]
+    found = [target["got"] for target in script.targets(rows) if "stream-cqsa" in target["what"]]
     assert found == [seconds[f"stream-cqsa {gib} GiB"] / seconds[f"cqs {gib} GiB"] for gib in (0.01, 0.1)]
 
 
 def test_inputs_that_do_not_fit_are_not_the_end(
-    benchmark: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*args: Any) -> Any:
         raise MemoryError("no room")
 
-    monkeypatch.setattr(benchmark.Case, "numbers", full)
-    found = run(benchmark, tmp_path, "--shortest", "32", "--longest", "32", "--parts", "float")
+    monkeypatch.setattr(script.Case, "numbers", full)
+    found = run(script, tmp_path, "--shortest", "32", "--longest", "32", "--parts", "float")
     assert {row["error"] for row in found["rows"]} == {"LookupError: no inputs for them: MemoryError: no room"}
 
 
 def test_what_was_measured_is_kept_if_it_is_stopped(
-    benchmark: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    measure, measured = benchmark.measure, []
+    measure, measured = script.measure, []
 
     def stopped(case: Any, rounds: int) -> Any:
         if measured:
@@ -116,31 +116,31 @@ def test_what_was_measured_is_kept_if_it_is_stopped(
         measured.append(case)
         return measure(case, rounds)
 
-    monkeypatch.setattr(benchmark, "measure", stopped)
+    monkeypatch.setattr(script, "measure", stopped)
     with pytest.raises(KeyboardInterrupt):
-        run(benchmark, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float")
+        run(script, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float")
     rows = json.loads((tmp_path / "new" / "gpu.json").read_text())["rows"]
     assert {row["dtype"] for row in rows} == {"float32"}
 
 
 def test_an_error_that_no_later_call_survives_ends_it_with_a_report(
-    benchmark: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    give_back, n_calls = benchmark.give_back_memory, iter(range(9))
+    give_back, n_calls = script.give_back_memory, iter(range(9))
 
     def broken() -> None:
         if next(n_calls):
             raise RuntimeError("an illegal memory access was encountered")
         give_back()
 
-    monkeypatch.setattr(benchmark, "give_back_memory", broken)
-    found = run(benchmark, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float")
+    monkeypatch.setattr(script, "give_back_memory", broken)
+    found = run(script, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float")
     assert ({row["dtype"] for row in found["rows"]}, len(found["left_out"])) == ({"float32"}, 3)
     assert "left out after RuntimeError: an illegal memory access" in capsys.readouterr().out
 
 
 def test_a_contestant_that_fails_late_does_not_count_as_fast(
-    benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n_runs = {"failing": 0, "slow": 0}
 
@@ -150,38 +150,38 @@ def test_a_contestant_that_fails_late_does_not_count_as_fast(
             raise MemoryError
         return 6.0
 
-    contestants = {name: benchmark.Contestant(partial(timed, name)) for name in n_runs}
-    monkeypatch.setattr(benchmark, "contestants_of", lambda case: contestants)
-    monkeypatch.setattr(benchmark, "timed", lambda contestant: contestant.run())
-    rows = benchmark.measure(benchmark.Case("float", 1, 8, 8, "float32", False), 5)
+    contestants = {name: script.Contestant(partial(timed, name)) for name in n_runs}
+    monkeypatch.setattr(script, "contestants_of", lambda case: contestants)
+    monkeypatch.setattr(script, "timed", lambda contestant: contestant.run())
+    rows = script.measure(script.Case("float", 1, 8, 8, "float32", False), 5)
     assert n_runs == {"failing": 2, "slow": 2}
     assert [("error" in row, row["name"]) for row in rows] == [(True, "failing"), (False, "slow")]
 
 
-def test_what_is_long_is_even_for_every_number_of_workers(benchmark: ModuleType) -> None:
-    sizes = {case.n_tokens for case in benchmark.cases(["resident"], 131072)}
+def test_what_is_long_is_even_for_every_number_of_workers(script: ModuleType) -> None:
+    sizes = {case.n_tokens for case in script.cases(["resident"], 131072)}
     assert len(sizes) == 6
     assert all(n % W == 0 for n in sizes for W in (1, 7, 31, 133))
-    long = next(case for case in benchmark.cases(["host"], 1 << 22, 1 << 22 >> 2) if case.n_tokens == 1 << 22)
+    long = next(case for case in script.cases(["host"], 1 << 22, 1 << 22 >> 2) if case.n_tokens == 1 << 22)
     assert 100 < long.least_seconds < 400
-    small = benchmark.Case("host", 2, 100, 8, "bfloat16", True).numbers(3)
+    small = script.Case("host", 2, 100, 8, "bfloat16", True).numbers(3)
     assert (small.shape, small.dtype.name) == ((2, 100, 8), "bfloat16")
 
 
 def test_what_there_is_no_time_for_is_listed(
-    benchmark: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = run(benchmark, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float", "--seconds", "0")
+    found = run(script, tmp_path, "--shortest", "32", "--longest", "64", "--parts", "float", "--seconds", "0")
     assert (found["rows"], len(found["left_out"])) == ([], 4)
     assert "left out for lack of time" in capsys.readouterr().out
 
 
 def test_without_a_gpu_it_says_so(
-    benchmark: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules["cupy"].cuda.runtime, "getDeviceCount", lambda: 0)
     with pytest.raises(SystemExit) as stopped:
-        run(benchmark, tmp_path)
+        run(script, tmp_path)
     assert stopped.value.code == 2
     assert "must have a CUDA device" in capsys.readouterr().err
 
