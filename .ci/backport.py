@@ -16,6 +16,7 @@ _REPLACEMENTS = {  # what is new in the standard library, and what does the same
     ", annotation_format=Format.STRING": "",
     ".format(quote_annotation_strings=False)": "",
     "functools.Placeholder": "object()",
+    "mmap.MAP_NORESERVE": "0x4000",  # on Linux
 }
 
 
