@@ -1,5 +1,6 @@
 """A session on a fake GPU: which device it uses, how much of its memory, and copies that take several pieces."""
 
+from math import prod
 from typing import Any
 
 import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
@@ -10,6 +11,7 @@ from fake_cupy import Machine
 import cqs
 from cqs.backend import CudaDevice, cuda, padded_bytes
 from cqs.backend.cuda import arrays_device
+from cqs.backend.cuda_pinned import copy_on_threads
 
 
 def test_arrays_may_be_larger_than_all_pinned_buffers(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,3 +95,27 @@ def test_a_device_refuses_more_than_the_budget_of_a_call(machine: Machine) -> No
     x, refused = np.ones((1, 4, 8), np.float32), list[bool]()
     cqs.attention(x, x, x, backend="cupy", memory="4 MiB", score_mod=allocates)
     assert refused
+
+
+def test_pinned_memory_is_kept_for_the_next_session(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    import cupy
+
+    def copy_there_and_back(x: np.ndarray) -> None:
+        with CudaDevice(0).opened() as session:
+            slot = session.slot(x.nbytes)
+            [filled] = slot.fill([x])
+            slot.wait()
+            np.testing.assert_array_equal(session.download(filled).result(), x)
+
+    monkeypatch.setattr(cuda, "_PINNED_BYTES", 64)
+    copy_there_and_back(np.arange(800.0).reshape(-1, 4))
+    monkeypatch.setattr(cupy.cuda, "PinnedMemory", None)
+    copy_there_and_back(-np.arange(800.0).reshape(-1, 4))
+
+
+@pytest.mark.parametrize("shape", [(64,), (63,), (1, 50), (3, 7, 9)], ids=str)
+def test_threads_share_a_copy(monkeypatch: pytest.MonkeyPatch, shape: tuple[int, ...]) -> None:
+    monkeypatch.setattr("cqs.backend.row_parts._LEAST_NUMBERS", 4)
+    source = np.arange(2 * prod(shape)).reshape(*shape[:-1], -1)[..., ::2]
+    copy_on_threads(target := np.zeros(shape, int), source)
+    np.testing.assert_array_equal(target, source)

@@ -19,6 +19,7 @@ from array_api_compat import is_cupy_array
 
 from cqs.backend.cuda_libraries import cuda_devices, import_cupy, load_libraries
 from cqs.backend.cuda_memory import allocate_at_most, own_pool
+from cqs.backend.cuda_pinned import Buffer, Ring, copy_on_threads
 from cqs.backend.cuda_times import CudaTimes
 from cqs.backend.device import ALIGNED_BYTES, row_parts
 from cqs.checks import whole_number
@@ -31,7 +32,7 @@ __all__ = ["SHARE_OF_FREE", "CudaDevice", "arrays_device", "cuda_number", "free_
 SHARE_OF_FREE = 0.9  # of a device's free memory that a call may use by default
 HostArray = npt.NDArray[Any]
 
-_PINNED_BYTES, _PINNED = 8 << 20, 4  # bytes of a pinned buffer, and number of buffers for each direction
+_PINNED_BYTES = 8 << 20  # of a pinned buffer
 
 
 def cuda_number(value: object) -> int:
@@ -177,7 +178,7 @@ class CudaSession:
         self._name = name
         self._times: CudaTimes | None = None
         self.computing, self.copying_in, self.copying_out = (cupy.cuda.Stream(non_blocking=True) for _ in range(3))
-        self._in, self._out = _Ring(cupy), _Ring(cupy)
+        self._in, self._out = Ring(cupy, _PINNED_BYTES), Ring(cupy, _PINNED_BYTES)
         self._downloads: deque[_Download] = deque()  # started but not complete, in the order of their copies
 
     def upload(self, array: HostArray) -> Array:
@@ -223,6 +224,8 @@ class CudaSession:
         """Wait for all streams, so that no memory is freed while it is in use, even after an error."""
         with suppress(self.cupy.cuda.runtime.CUDARuntimeError):  # the error has been raised where it happened
             self.synchronise()
+            self._in.close()
+            self._out.close()
             if self._times is not None:
                 self._times.tell()
         self._downloads.clear()
@@ -236,17 +239,17 @@ class CudaSession:
             with ExitStack() as afterwards:  # also after an error, since the copy may have begun
                 afterwards.callback(self._in.give_back, buffer)
                 afterwards.callback(buffer.copied.record, self.copying_in)
-                buffer.viewed(part.nbytes).view(part.dtype).reshape(part.shape)[...] = part
+                copy_on_threads(buffer.viewed(part.nbytes).view(part.dtype).reshape(part.shape), part)
                 kind = runtime.memcpyHostToDevice
                 with self.span(self.copying_in, "copy in", part.nbytes):
                     runtime.memcpyAsync(target, buffer.address, part.nbytes, kind, self.copying_in.ptr)
             target += part.nbytes
 
-    def next_out(self) -> _Buffer | None:
+    def next_out(self) -> Buffer | None:
         """Return a free pinned buffer for a download, or None if all are in use."""
         return self._out.taken()
 
-    def copied_out(self, buffer: _Buffer) -> None:
+    def copied_out(self, buffer: Buffer) -> None:
         """Make a buffer from `next_out` available again."""
         self._out.give_back(buffer)
 
@@ -299,7 +302,7 @@ class _Download:
         self._host = np.empty(array.shape, array.dtype)
         self._bytes = self._host.reshape(-1).view(np.uint8)
         self._next = 0
-        self._under_way: deque[tuple[_Buffer, int, int]] = deque()
+        self._under_way: deque[tuple[Buffer, int, int]] = deque()
         computed = session.cupy.cuda.Event(disable_timing=True)
         computed.record(session.computing)
         session.copying_out.wait_event(computed)
@@ -333,47 +336,8 @@ class _Download:
         while self._under_way:
             buffer, offset, size = self._under_way.popleft()
             buffer.copied.synchronize()
-            self._bytes[offset : offset + size] = buffer.viewed(size)
+            copy_on_threads(self._bytes[offset : offset + size], buffer.viewed(size))
             self._session.copied_out(buffer)
             self.advance()
         assert self._next == self._bytes.size, "whoever waits first has pinned memory"
         self._array = None
-
-
-class _Buffer:
-    """A buffer of pinned memory, which the device can access directly, and the event of its last copy."""
-
-    def __init__(self, cupy: Any) -> None:
-        self._memory = cupy.cuda.PinnedMemoryPointer(cupy.cuda.PinnedMemory(_PINNED_BYTES), 0)
-        self.address = int(self._memory.ptr)
-        self.copied = cupy.cuda.Event(disable_timing=True)
-
-    def viewed(self, size: int) -> HostArray:
-        """Return a view of the first `size` bytes."""
-        return np.frombuffer(self._memory, np.uint8, size)
-
-
-class _Ring:
-    """Pinned buffers, which are allocated when first needed and used in turn."""
-
-    def __init__(self, cupy: Any) -> None:
-        self._cupy = cupy
-        self._spare: deque[_Buffer] = deque()
-        self._n_made = 0
-
-    def taken(self, may_wait: bool = False) -> _Buffer | None:
-        """Return a free buffer, or None if all are in use. If `may_wait`, wait until its last copy is complete."""
-        if self._n_made < _PINNED:
-            buffer = _Buffer(self._cupy)
-            self._n_made += 1
-            return buffer
-        if not self._spare:
-            return None
-        buffer = self._spare.popleft()
-        if may_wait:
-            buffer.copied.synchronize()
-        return buffer
-
-    def give_back(self, buffer: _Buffer) -> None:
-        """Make a buffer available again."""
-        self._spare.append(buffer)
