@@ -19,6 +19,7 @@ from cqs.gpu_blocks import for_forward_pass, has_large_stacks
 from cqs.kernels import Request, choose_kernel
 from cqs.kernels.contiguous import is_blasable
 from cqs.kernels.gemm_products import is_ready
+from cqs.kernels.tensor_cores import is_readable
 from cqs.problem import AttentionProblem
 from cqs.schedule import Plan, Setting
 from cqs.sources import ArrayInput, InputSource, Target, cached_bytes, like_of
@@ -156,6 +157,8 @@ def _within_free_memory(place: Place, plan: Plan, plan_for: Callable[[Place], Pl
 def _is_strided(source: InputSource, setting: Setting) -> bool:
     """Whether a kernel has to copy arrays that BLAS cannot multiply in place. That of NumPy always copies queries."""
     if setting.is_for_gpu:
-        return not all(is_ready(like_of(x)) for x in (source.q, source.k, source.v))
+        inputs = [like_of(x) for x in (source.q, source.k, source.v)]
+        by_cublas = setting.kernel == "fused" or all(map(is_ready, inputs))
+        return not (by_cublas and (setting.kernel == "gemm" or all(is_readable(x, may_repeat=True) for x in inputs)))
     arrays = (x.array for x in (source.k, source.v) if isinstance(x, ArrayInput))
     return any(isinstance(x, np.ndarray) and not is_blasable(x) for x in arrays)

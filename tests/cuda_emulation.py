@@ -12,7 +12,9 @@ import fake_cupy
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-_NAMED_ALIKE = "attend_rows", "merge_rows", "scan_values"  # have their own files; the others are in softmax_block.cu
+from cqs.kernels.by_coverage import Shape
+
+_NAMED_ALIKE = "attend_rows", "attend_tiles", "merge_rows", "scan_values"  # the others are in softmax_block.cu
 
 
 def _at(first: np.ndarray, shape: tuple[int, ...], steps: tuple[int, ...]) -> np.ndarray:
@@ -117,34 +119,63 @@ def scan_values(
         facts[1] = 1
 
 
-@fake_cupy.kernel("attend_rows", writes=(15, 19))
-def attend_rows(
-    q: Any, q_entry: int, q_head: int, q_row: int, q_column: int,
-    k: Any, k_entry: int, k_head: int, k_row: int, k_column: int,
-    v: Any, v_entry: int, v_head: int, v_row: int, v_column: int,
-    out: Any, out_entry: int, out_head: int, out_row: int,
-    lse: Any, lse_entry: int, lse_head: int,
-    n_entries: int, n_heads: int, shared: int, n_rows: int, n_columns: int, width: int, value_width: int,
-    scale: Any, is_left: int, is_right: int, facts: Any,
-) -> None:  # fmt: skip
-    if not facts[0]:
+def _inputs(arguments: tuple[Any, ...], rows: tuple[int, ...], keys: tuple[int, ...], E: int) -> list[np.ndarray]:
+    """Return q, k and v in float32, given each with its three steps in bytes. Heads of keys are repeated."""
+    found = []
+    for n, shape in enumerate(((*rows, keys[-1]), keys, (*keys[:-1], E))):
+        first, *steps = arguments[4 * n : 4 * n + 4]
+        assert not any(x % 16 for x in (first.ctypes.data, *(x for x, m in zip(steps, shape, strict=False) if m > 1)))
+        view = as_strided(first.view(f"u{first.itemsize}"), tuple(map(int, shape)), (*map(int, steps), first.itemsize))
+        found.append(np.repeat(view.view(first.dtype).astype(np.float32), rows[1] // shape[1], axis=1))
+    return found
+
+
+def _in_spans(spans: Any, n_spans: int, n_tokens: int, n_columns: int) -> np.ndarray:
+    """Return which columns each token sees, `(n_tokens, n_columns)`."""
+    if spans is None:
+        return np.ones((n_tokens, n_columns), bool)
+    ends, column = _at(spans, (n_spans, n_tokens, 2), (2 * n_tokens, 2, 1)), np.arange(n_columns)
+    counts = ((column >= ends[..., :1]) & (column < ends[..., 1:])).sum(axis=0)
+    assert counts.max() <= 1, "spans overlap"
+    return counts > 0
+
+
+@fake_cupy.kernel("attend_tiles", writes=(12, 13))
+def attend_tiles(*arguments: Any) -> None:
+    """Like the kernel, this rounds weights, spreads NaN from hidden values, and makes NaN of infinite float32."""
+    out, lse, spans, n_spans, n_parts, B, G, shared, n, s, key_bytes, value_bytes, scale = arguments[12:]
+    dtype, rows = arguments[0].dtype, (B, G * shared, n)
+    q, k, v = _inputs(arguments, rows, (B, G, s, key_bytes // dtype.itemsize), value_bytes // dtype.itemsize)
+    q, k, v = (x + (x - x) for x in (q, k, v)) if dtype == np.float32 else (q, k, v)
+    assert out.flags.c_contiguous
+    assert lse.flags.c_contiguous
+    seen, length, lift = _in_spans(spans, n_spans, n, s), -(-s // n_parts), 2**14 if dtype == np.float16 else 1
+    for part in range(n_parts):
+        reached = part * length + np.flatnonzero(seen[:, part * length : (part + 1) * length].any(axis=0))
+        scores = np.where(seen[:, reached], q @ k[:, :, reached].mT, -np.inf)
+        top = np.fmax.reduce(scores, axis=-1, initial=-np.inf, keepdims=True)
+        weights = np.exp((scores - np.where(top == -np.inf, 0, top)) * scale) * lift
+        total = weights.sum(axis=-1, keepdims=True)
+        out[part] = weights.astype(dtype).astype(np.float32) @ v[:, :, reached] / np.where(total == 0, 1, total)
+        lse[part] = (top * scale + np.log(total / lift))[..., 0]
+
+
+@fake_cupy.kernel("attend_rows", writes=(12, 13))
+def attend_rows(*arguments: Any) -> None:
+    out, lse, spans, n_spans, is_left, is_right, B, H, shared, n, s, D, E, scale, _ = arguments[12:]
+    assert out.flags.c_contiguous
+    assert lse.flags.c_contiguous
+    if np.isfinite(out).all() and np.isfinite(lse).all():
         return
-    n_kv, lead = n_heads // shared, (n_entries, n_heads, n_rows)
-    queries = _at(q, (*lead, width), (q_entry, q_head, q_row, q_column)).astype(np.float32)
-    keys = _at(k, (n_entries, n_kv, n_columns, width), (k_entry, k_head, k_row, k_column)).astype(np.float32)
-    values = _at(v, (n_entries, n_kv, n_columns, value_width), (v_entry, v_head, v_row, v_column)).astype(np.float32)
-    sums, lses = (
-        _at(out, (*lead, value_width), (out_entry, out_head, out_row, 1)),
-        _at(lse, lead, (lse_entry, lse_head, 1)),
-    )
-    for b, h, r in np.argwhere(~(np.isfinite(sums).all(axis=-1) & np.isfinite(lses))):
-        seen = slice(r if is_left else 0, r + n_columns - n_rows + 1 if is_right else n_columns)
-        scores = keys[b, h // shared, seen] @ queries[b, h, r] * scale
+    q, k, v = _inputs(arguments, (B, H, n), (B, H // shared, s, D), E)
+    visible = _in_spans(spans, n_spans, n, s) & Shape((bool(is_left), bool(is_right))).visible(n, s)
+    for b, h, r in np.argwhere(~(np.isfinite(out).all(axis=-1) & np.isfinite(lse))):
+        scores = k[b, h, visible[r]] @ q[b, h, r] * scale
         top = np.fmax.reduce(scores, initial=np.float32(-np.inf))
-        weights = np.exp(scores - (0 if top == -np.inf else top))
-        total = weights.sum()
-        sums[b, h, r] = weights / (total if total != 0 else 1) @ values[b, h // shared, seen]
-        lses[b, h, r] = -np.inf if total == 0 else (0 if top == -np.inf else top) + np.log(total)
+        shift = 0 if top == -np.inf else top
+        total = np.exp(scores - shift).sum()
+        out[b, h, r] = np.exp(scores - shift) / total @ v[b, h, visible[r]] if total != 0 else 0
+        lse[b, h, r] = shift + np.log(total)
 
 
 @fake_cupy.kernel("merge_rows", writes=(0, 4))
@@ -167,21 +198,16 @@ def merge_rows(
     a[...] = top + np.log(divisor)
 
 
-_KERNELS = softmax_block, repair_values, finish_rows, scan_values, attend_rows, merge_rows
+_KERNELS = softmax_block, repair_values, finish_rows, scan_values, attend_rows, attend_tiles, merge_rows
 NUMPY = {kernel.__name__: kernel for kernel in _KERNELS}
 
 
 def _on_cpu(name: str) -> Callable[..., None]:
     """Return a function that runs the CUDA kernel on the CPU, with the attributes that the fake CuPy reads."""
 
-    def run(*arguments: Any, grid: Any, block: Any, **_: Any) -> None:
-        option = f"-DREAL={'float' if arguments[0].itemsize == 4 else 'double'}"
-        if name == "scan_values":
-            option = f"-DWORD_BYTES={arguments[0].itemsize}"
-        if name == "attend_rows":
-            option = f"-DEXPONENT_BITS={5 if arguments[0].dtype == np.float16 else 8}"
+    def run(*arguments: Any, grid: Any, block: Any, shared_mem: int, options: tuple[str, ...]) -> None:
         file = f"{name}.cu" if name in _NAMED_ALIKE else "softmax_block.cu"
-        cuda_on_cpu.launch(file, option, name, grid[0], block[0], arguments)
+        cuda_on_cpu.launch(file, " ".join(options), name, grid[0], block[0], arguments, shared_mem)
 
     run.writes, run.wants_launch = NUMPY[name].writes, True  # type: ignore[attr-defined]
     return run

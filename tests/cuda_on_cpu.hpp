@@ -11,12 +11,15 @@
 #include <utility>
 #include <vector>
 
-using std::exp, std::fmax, std::isfinite, std::log;
+using std::exp, std::fmax, std::isfinite, std::log, std::max, std::min;
 
 #define __global__
 #define __device__
 #define __shared__ static
 #define __align__(n) alignas(n)
+#define __launch_bounds__(...)
+
+struct alignas(8) float2 { float x, y; };
 
 struct Place { unsigned x = 0, y = 0, z = 0; };
 static Place threadIdx, blockIdx, blockDim, gridDim;
@@ -29,6 +32,7 @@ char* stacks = new char[(size_t)most_threads * stack_bytes];
 bool is_started[most_threads], is_done[most_threads], is_at_barrier;
 double slots[most_threads];
 void (*body)();
+char* shared_bytes;  // dynamic shared memory
 
 void enter() {
     body();
@@ -108,8 +112,26 @@ T __shfl_xor_sync(unsigned, T own, int step) {
     return other;
 }
 
+template <typename T>
+T __shfl_sync(unsigned warp, T own, int lane) {
+    return __shfl_xor_sync(warp, own, threadIdx.x % 32 ^ lane);
+}
+
+inline bool __any_sync(unsigned warp, bool own) {
+    for (int step = 16; step > 0; step /= 2) own |= __shfl_xor_sync(warp, own, step);
+    return own;
+}
+
 inline float __int_as_float(int bits) {
     float value;
     std::memcpy(&value, &bits, sizeof value);
     return value;
+}
+
+inline float __uint_as_float(unsigned bits) { return __int_as_float(bits); }
+
+inline unsigned __float_as_uint(float value) {
+    unsigned bits;
+    std::memcpy(&bits, &value, sizeof bits);
+    return bits;
 }

@@ -52,7 +52,7 @@ def inputs(dtype: str, T: int = 1100, heads: tuple[int, int] = (4, 2)) -> list[n
 def kernels(dtype: str) -> list[str]:
     """Return the available kernels for a dtype."""
     has_cudnn = dtype in ("float16", "bfloat16") and cudnn_missing() is None
-    return ["gemm", "blockwise", *(["cudnn"] if has_cudnn else [])]
+    return ["gemm", "blockwise", *["fused"] * (dtype != "float64"), *(["cudnn"] if has_cudnn else [])]
 
 
 def mask_of(name: str, T: int) -> Mask | None:
@@ -125,7 +125,7 @@ def test_more_numbers_than_32_bits_can_count(cupy: ModuleType) -> None:
         pytest.skip("the GPU has less than 32 GiB free")
     x = cupy.zeros((n_entries, *given.shape), np.float16)
     x[-1] = cupy.asarray(given)
-    for kernel in ("auto", "gemm"):
+    for kernel in ("auto", "fused", "gemm"):
         assert_exact(cqs.attention(x, x, x, is_causal=True, kernel=kernel)[-1], given, given, given, is_causal=True)
 
 
@@ -188,7 +188,10 @@ def test_a_check_waits_for_the_stream_of_a_device_that_is_not_current(cupy: Modu
             np.testing.assert_array_equal(on_host(doubled), np.arange(5.0) * 2)
 
 
-def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("kernel", "dtype"), [("gemm", "float32"), ("fused", "float32"), ("auto", "float16")])
+def test_what_is_held_on_the_device_is_within_the_plan(
+    cupy: ModuleType, monkeypatch: pytest.MonkeyPatch, kernel: str, dtype: str
+) -> None:
     used, reserved, pools = [], [], {}
 
     class Pool(cupy.cuda.MemoryPool):  # type: ignore[misc, name-defined]
@@ -199,8 +202,10 @@ def test_what_is_held_on_the_device_is_within_the_plan(cupy: ModuleType, monkeyp
             reserved.append(sum(pool.total_bytes() for pool in pools.values()))
             return found
 
-    q, k, v = inputs("float32", 3000)
-    options: dict[str, Any] = {"memory": "8 MiB", "backend": "cupy", "kernel": "gemm"}
+    if cupy.ndarray.__module__.startswith("fake"):
+        fake_cudnn.install(monkeypatch)
+    q, k, v = inputs(dtype, 3000)
+    options: dict[str, Any] = {"memory": "8 MiB", "backend": "cupy", "kernel": kernel}
     plan = cqs.plan(q, k, v, **options)
     monkeypatch.setattr(cupy.cuda, "MemoryPool", Pool)
     monkeypatch.setattr("cqs.backend.cuda_memory._spare_pools", lambda device: deque())  # so that a new pool is made

@@ -11,12 +11,11 @@ from numpy.lib.stride_tricks import as_strided
 from test_far_offsets import untouched
 from test_gemm_kernel import Device, Inputs, device  # noqa: F401
 
-from cqs.cuda import compiling, merge_rows, scan_values
-from cqs.kernels import KeyChunk, Region, cudnn_repair, gemm
+from cqs.cuda import compiling, merge_rows, repair_rows, scan_values
+from cqs.kernels import KeyChunk, Region, gemm
 from cqs.kernels.by_coverage import Shape
 from cqs.kernels.gemm_products import is_ready
 from cqs.masks import Causal
-from cqs.partial import Partial
 from cqs.testing import assert_exact
 
 
@@ -114,17 +113,16 @@ def on_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.skip("needs g++, and addresses without memory")
 
     def kernel(*names: str) -> Any:
-        return lambda grid, block, arguments: cuda_on_cpu.launch(*names, *grid, *block, arguments)
+        return lambda grid, block, arguments, shared_mem: cuda_on_cpu.launch(*names, *grid, *block, arguments)
 
     monkeypatch.setattr(compiling, "_kernel", kernel)
-    monkeypatch.setattr(cudnn_repair, "import_cupy", lambda: np)
 
 
-def far(array: np.ndarray, axis: int) -> np.ndarray:
-    """Copy an array to every other element of memory, with 2^31 elements between neighbours along one axis."""
+def far(array: np.ndarray, axis: int, step: int = 2) -> np.ndarray:
+    """Copy an array to elements that are a step apart, with 2^31 elements between neighbours along one axis."""
     moved = np.moveaxis(array, axis, 0)
     memory = untouched(len(moved), array.itemsize << 29).view(array.dtype)
-    copy = memory[:, : 2 * moved[0].size : 2].reshape(moved.shape)
+    copy = memory[:, : step * moved[0].size : step].reshape(moved.shape)
     copy[...] = moved
     return np.moveaxis(copy, 0, axis)
 
@@ -142,12 +140,11 @@ def test_results_that_are_far_apart_are_merged(axis: int) -> None:
 @pytest.mark.usefixtures("on_numpy")
 @pytest.mark.parametrize("axis", [0, 1, 2])
 @pytest.mark.lengthy_in_part
-def test_rows_that_are_far_apart_are_scanned_and_repaired(axis: int) -> None:
+def test_rows_that_are_far_apart_are_repaired(axis: int) -> None:
     q, k, v = (x.astype(np.float16) for x in normal(*[(2, 2, 2, 8)] * 3))
     poisoned = k.copy()
     poisoned[-1, -1, -1, -1] = np.nan  # which the first row does not see
-    chunk = KeyChunk(far(poisoned, axis), far(v, axis))
-    result = Partial(np.full(q.shape, np.nan, np.float32), np.zeros(q.shape[:-1], np.float32))
-    cudnn_repair.Repair([chunk]).rows(far(q, axis), chunk, result, 0.25, Shape.CAUSAL)
-    assert_exact(result.out[0].astype(q.dtype), q[0], k[0], v[0], scale=0.25, is_causal=True, lse=result.lse[0])
-    np.testing.assert_array_equal(result.out[1, :, 0], v[1, :, 0])
+    out, lse = np.full(q.shape, np.nan, np.float16), np.zeros(q.shape[:-1], np.float32)
+    repair_rows(*(far(x, axis, 1) for x in (q, poisoned, v)), out, lse, scale=0.25, moving=Shape.CAUSAL.value)
+    assert_exact(out[0], q[0], k[0], v[0], scale=0.25, is_causal=True, lse=lse[0])
+    np.testing.assert_array_equal(out[1, :, 0], v[1, :, 0])

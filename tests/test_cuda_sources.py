@@ -22,8 +22,10 @@ def test_a_source_compiles_and_spills_nothing(file: str, option: str, architectu
     if nvrtc() is None:
         pytest.skip("NVRTC is not installed: pip install nvidia-cuda-nvrtc")
     source = cuda_source(file)
-    kernels = compiled(source, (f"-arch={architecture}", option))
-    assert sorted(kernels) == sorted(re.findall(r'extern "C" __global__ void (\w+)', source))
+    kernels = compiled(source, (f"-arch={architecture}", "-ftz=true", *option.split()))
+    assert sorted(kernels) == sorted(
+        re.findall(r'extern "C" __global__ void (?:__launch_bounds__\(.*?\) )?(\w+)', source)
+    )
     for name, kernel in kernels.items():
         print(f"{name} {option} {architecture}: {kernel.registers} registers")
         assert (kernel.spilled, kernel.stack) == (0, 0), f"{name} of {file} {option} for {architecture}: {kernel}"

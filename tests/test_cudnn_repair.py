@@ -10,7 +10,6 @@ import pytest
 from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import Case, computed, cudnn, true_cupy  # noqa: F401
 
-from cqs.kernels import cudnn_repair
 from cqs.masks import Causal, Documents, SlidingWindow
 from cqs.testing import assert_exact
 
@@ -95,10 +94,20 @@ def test_rows_are_repaired_from_subnormal_values(cupy: ModuleType) -> None:  # n
 
 
 @pytest.mark.usefixtures("repairs", "cudnn")
-def test_more_rows_than_blocks_and_more_keys_than_threads_are_repaired(
+@pytest.mark.parametrize("n_warps", [1, 40])
+def test_warps_that_have_several_rows_repair_each(
     cupy: ModuleType,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
+    n_warps: int,
 ) -> None:
-    monkeypatch.setattr(cudnn_repair, "_MOST_BLOCKS", 3)
-    monkeypatch.setattr(cudnn_repair, "_THREADS", 8)
-    check_poisoned_values(cupy, Case(mask=Causal()), np.inf)
+    monkeypatch.setattr("cqs.cuda.attending._BUSY_WARPS", n_warps)
+    check_poisoned_values(cupy, Case(mask=Causal(), queries=75, keys=75), np.inf)
+
+
+@pytest.mark.usefixtures("repairs", "cudnn")
+def test_a_part_whose_scores_are_all_minus_infinity_adds_nothing(cupy: ModuleType) -> None:  # noqa: F811
+    case = Case(heads=(1, 1), queries=3, keys=4, chunks=(1, 3))
+    q, k, v = case.arrays()
+    q[..., 0], k[0, 0, 0] = 1, -np.inf
+    out, lse = computed(cupy, case, *map(cupy.asarray, (q, k, v)), block_bytes=1)
+    assert_exact(out.astype(q.dtype), q, k[:, 1:], v[:, 1:], lse=lse)

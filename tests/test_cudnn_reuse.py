@@ -9,7 +9,7 @@ from fake_cupy import cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import CASES, Case, check, computed, cudnn  # noqa: F401
 
 import cqs
-from cqs.kernels import KeyChunk, Region, cudnn_graphs
+from cqs.kernels import KeyChunk, Region, cudnn_graphs, tensor_cores
 from cqs.kernels.by_coverage import Shape, cut_by_coverage
 from cqs.kernels.cudnn import attend
 from cqs.masks import Causal, Documents, KeyLengths
@@ -82,12 +82,11 @@ def test_a_graph_is_not_used_for_another_scale(cupy: ModuleType, cudnn: ModuleTy
 
 
 def test_a_graph_is_not_used_for_another_dtype_or_other_strides(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
-    for dtype, wider in (("bfloat16", None), *(("float16", n) for n in (None, 0, 1, 2, 3))):
+    for dtype, wider in (("bfloat16", None), *(("float16", n) for n in (None, 0, 1, 2))):
         q, k, v = Case(queries=4, keys=4, dtype=dtype).arrays()
-        arrays = q, k, v, np.zeros(q.shape, np.float32)
-        *inputs, out = (cupy.asarray(np.tile(x, 1 + (n == wider)))[..., :16] for n, x in enumerate(arrays))
-        cudnn_graphs.sdpa(*(x[None] for x in (*inputs, out, cupy.empty((2, 4), np.float32))), scale=1, shape=Shape.FULL)
-        assert_exact(out.get().astype(q.dtype), q, k, v, scale=1)
+        inputs = (cupy.asarray(np.tile(x, 1 + (n == wider)))[None, ..., :16] for n, x in enumerate((q, k, v)))
+        out, _ = cudnn_graphs.sdpa(*inputs, scale=1, shape=Shape.FULL)
+        assert_exact(out.get()[0], q, k, v, scale=1)
 
 
 def test_a_handle_is_lent_to_one_thread_at_a_time(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
@@ -117,10 +116,10 @@ def test_a_key_of_nan_gives_a_log_sum_exp_of_nan(cupy: ModuleType, cudnn: Module
 
 
 def test_rows_that_are_far_apart_are_copied(cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
-    monkeypatch.setattr(cudnn_graphs, "_FAR", 1024)
+    monkeypatch.setattr(tensor_cores, "_FAR", 1024)
     x = cupy.asarray(np.ones((2, 4, 64, 16), np.float16))
     views = x, x[:, :1, :1], x[:, :, :1], x[:, :, ::32]
-    assert [cudnn_graphs._readable(cupy, view) is view for view in views] == [True, True, False, False]
+    assert [tensor_cores.readable(view) is view for view in views] == [True, True, False, False]
 
 
 def test_decoding_and_padded_batches_build_no_graphs_unless_asked_to(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811

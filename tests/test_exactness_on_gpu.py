@@ -7,7 +7,7 @@ from typing import Any
 import fake_cudnn
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 from problems import DTYPES, Problem, fitted, problems
 from test_attention_on_gpu import cupy  # noqa: F401
@@ -15,8 +15,9 @@ from test_masked_attention import EXAMPLES, example, hidden_from
 from test_masks import masks
 
 import cqs
-from cqs.kernels import cudnn_missing
+from cqs.kernels import Request, cudnn_missing, fused
 from cqs.masks import Causal, Mask, NoMask
+from cqs.problem import AttentionProblem
 from cqs.testing import assert_exact
 
 _HALVES = ("float16", "bfloat16")  # all that cuDNN takes
@@ -33,7 +34,7 @@ class Gpu:
 
     @property
     def dtypes(self) -> tuple[str, ...]:
-        return _HALVES if self.kernel == "cudnn" else tuple(DTYPES)
+        return {"cudnn": _HALVES, "fused": (*_HALVES, "float32")}.get(self.kernel, tuple(DTYPES))
 
     def attend(self, *qkv: np.ndarray, **options: Any) -> tuple[np.ndarray, np.ndarray]:
         """Return the output and the log-sum-exp, which have to arrive where the inputs are."""
@@ -49,7 +50,7 @@ class Gpu:
         return out, lse
 
 
-@pytest.fixture(params=["gemm", "cudnn", "blockwise"])
+@pytest.fixture(params=["gemm", "cudnn", "fused", "blockwise"])
 def kernel(request: pytest.FixtureRequest, cupy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> str:  # noqa: F811
     if cupy.ndarray.__module__.startswith("fake"):
         fake_cudnn.install(monkeypatch)
@@ -68,8 +69,8 @@ def normal(dtype: str, *shapes: tuple[int, ...]) -> list[np.ndarray]:
     return [rng.standard_normal(shape, dtype=np.float32).astype(DTYPES[dtype]) for shape in shapes]
 
 
-def for_cudnn(x: np.ndarray) -> np.ndarray:
-    """Repeat columns up to a multiple of 8, as cuDNN needs."""
+def for_tensor_cores(x: np.ndarray) -> np.ndarray:
+    """Repeat columns up to a multiple of 8, as the kernels for tensor cores need."""
     width = x.shape[-1]
     return x[..., np.arange(width + -width % 8) % width]
 
@@ -80,9 +81,14 @@ def for_cudnn(x: np.ndarray) -> np.ndarray:
 def test_any_problem_with_any_mask_is_exact(gpu: Gpu, data: st.DataObject, mask: Mask) -> None:
     problem: Problem = data.draw(problems(gpu.dtypes))
     q, k, v, workers = problem.q, problem.k, problem.v, problem.workers
+    mask = fitted(mask, q.shape[-2], k.shape[-2])
+    if gpu.kernel in ("cudnn", "fused"):
+        q, k, v = map(for_tensor_cores, (q, k, v))
     if gpu.kernel == "cudnn":  # many workers have many shapes, and a graph for each takes a good part of a second
-        q, k, v, workers = *map(for_cudnn, (q, k, v)), min(workers, 7)
-    gpu.check(q, k, v, workers=workers, scale=problem.scale, mask=fitted(mask, q.shape[-2], k.shape[-2]))
+        workers = min(workers, 7)
+    if gpu.kernel == "fused":
+        assume(fused.refusal(Request(gpu.library, AttentionProblem.of(q, k, v, mask=mask), False)) is None)
+    gpu.check(q, k, v, workers=workers, scale=problem.scale, mask=mask)
 
 
 @pytest.mark.lengthy_in_part
@@ -94,7 +100,7 @@ def test_real_activations_are_exact_in_every_type(gpu: Gpu, real_qkv: tuple[np.n
 @pytest.mark.lengthy_in_part
 @pytest.mark.parametrize("width", [32, 64, 80, 96, 128, 192, 256])
 def test_usual_widths_are_exact_with_an_odd_length_and_grouped_heads(gpu: Gpu, width: int) -> None:
-    for dtype in gpu.dtypes:
+    for dtype in _HALVES if gpu.kernel == "fused" and width > 128 else gpu.dtypes:
         gpu.check(*normal(dtype, (4, 67, width), (2, 67, width), (2, 67, width)), workers=3, is_causal=True)
 
 

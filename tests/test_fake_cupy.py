@@ -342,8 +342,8 @@ extern "C" __global__ void scale(const float* __restrict__ x, float* y, float by
 
 def test_kernels_are_emulated(cupy: ModuleType, fake_gpu: Machine) -> None:
     @fake_cupy.kernel("scale", writes=(1,), launch=True)
-    def scale(x: np.ndarray, y: int, by: float, n: int, grid: tuple, block: tuple, shared_mem: int) -> None:
-        assert (grid, block, shared_mem) == ((2, 1, 1), (32, 1, 1), 0)
+    def scale(x: np.ndarray, y: int, by: float, n: int, **launch: object) -> None:
+        assert launch == {"grid": (2, 1, 1), "block": (32, 1, 1), "shared_mem": 0, "options": ("-std=c++17",)}
         fake_cupy.view_at(y, (n,), np.float32, writes=True)[:] = x * by
 
     run = cupy.RawModule(code=SCALE, options=("-std=c++17",)).get_function("scale")

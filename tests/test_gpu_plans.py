@@ -97,10 +97,11 @@ def test_devices_go_on_while_a_heavy_group_of_queries_is_computed() -> None:
     np.testing.assert_allclose(tiler.result().out, x, rtol=1e-5)
 
 
-def test_short_batch_entries_share_their_launches(machine: Machine) -> None:
+@pytest.mark.parametrize(("kernel", "launched"), [("gemm", "softmax_block"), ("fused", "attend_tiles")])
+def test_short_batch_entries_share_their_launches(machine: Machine, kernel: str, launched: str) -> None:
     x = np.random.default_rng(0).standard_normal((600, 4, 16, 16), np.float32)
-    assert_exact(cqs.attention(x, x, x, backend="cupy"), x, x, x)
-    assert machine.n_launched["softmax_block"] == 1
+    assert_exact(cqs.attention(x, x, x, backend="cupy", kernel=kernel), x, x, x)
+    assert machine.n_launched[launched] == 1
 
 
 @pytest.mark.parametrize("batch", [(11,), (3, 7), (7, 2), (2, 1, 5)], ids=str)

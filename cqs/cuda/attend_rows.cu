@@ -1,99 +1,133 @@
-// Attention of single rows, for those that another kernel made NaN or infinite: a key that a row does not see may have
-// done that, since 0 times infinity is NaN. Slow and rare.
+// Attention of single rows, for those that a fast kernel made NaN or infinite. They may be wrong: a key that a row does
+// not see has the weight 0, and 0 times infinity is NaN; sums of large values overflow before they are divided.
 //
-// Queries, keys and values are 16-bit numbers, EXPONENT_BITS of which are their exponent's: 5 for float16, 8 for
-// bfloat16. All steps are in elements. Nothing is done unless facts[0] is set: scan_values found no value for it then.
+// Results are float32 if WIDE is defined, and else of the 16-bit type of the inputs.
 
-typedef unsigned short Word;
+#include "instructions.cuh"
+#include "spans.cuh"
 
-struct Matrices {  // of 16-bit numbers: entries x heads x rows x columns
-    const Word* first;
-    long long entry_step, head_step, row_step;
+#ifdef FLOAT32
+typedef float Input;
+__device__ inline float widened(float number) { return number; }
+#else
+typedef unsigned short Input;
+#endif
 
-    __device__ const Word* row(long long entry, long long head, long long row) const {
-        return first + entry * entry_step + head * head_step + row * row_step;
+#ifdef WIDE
+typedef float Result;
+__device__ inline Result as_result(float number) { return number; }
+__device__ inline float value_of(Result result) { return result; }
+#else
+typedef Input Result;
+__device__ inline Result as_result(float number) { return rounded_pair(number, 0); }
+__device__ inline float value_of(Result result) { return widened(result); }
+#endif
+
+constexpr unsigned WARP = 0xffffffffu;
+constexpr int WIDEST = 256;
+
+template <typename Item>
+struct alignas(16) Sixteen {  // bytes, which a thread loads at once
+    static constexpr int N = 16 / sizeof(Item);
+    Item at[N];
+};
+
+struct Row {
+    const char *query, *keys, *values;
+    long long key_step, value_step;
+    int width, value_width;
+    float scale;
+    const Span* spans;  // or null, if it only sees `band`
+    long long n_spans, span_step;
+    Span band;
+
+    __device__ Span seen(long long j) const { return spans ? spans[j * span_step] : band; }
+
+    __device__ float score(int column) const {
+        const auto *a = (const Sixteen<Input>*)query, *b = (const Sixteen<Input>*)(keys + column * key_step);
+        float sum = 0;
+        for (int i = 0; i < width / Sixteen<Input>::N; ++i) {
+            const Sixteen<Input> x = a[i], y = b[i];
+            for (int n = 0; n < Sixteen<Input>::N; ++n) sum += widened(x.at[n]) * widened(y.at[n]);
+        }
+        return sum * scale;
     }
 };
 
-__device__ float number(Word bits) {
-#if EXPONENT_BITS == 8
-    return __int_as_float((int)bits << 16);
-#else
-    const int sign = (bits & 0x8000) << 16, exponent = bits >> 10 & 31, fraction = bits & 1023;
-    if (exponent == 31) return __int_as_float(sign | 0x7f800000 | fraction << 13);
-    if (exponent == 0) return (sign ? -1.0f : 1.0f) * (float)fraction / 16777216.0f;
-    return __int_as_float(sign | (exponent + 112) << 23 | fraction << 13);
-#endif
+// All functions from here on are called by a whole warp.
+
+__device__ inline bool are_finite(const Result* results, int n) {
+    bool is_finite = true;
+    for (int i = threadIdx.x % 32; i < n / Sixteen<Result>::N; i += 32) {
+        const Sixteen<Result> some = ((const Sixteen<Result>*)results)[i];
+        for (int j = 0; j < Sixteen<Result>::N; ++j) is_finite &= isfinite(value_of(some.at[j]));
+    }
+    return !__any_sync(WARP, !is_finite);
 }
 
-// Combines a number of each thread of the block, in one order always; every thread gets the result.
-__device__ float over_block(float own, bool is_sum) {
-    __shared__ float of_thread[1024];
-    of_thread[threadIdx.x] = own;
-    __syncthreads();
-    float all = of_thread[0];
-    for (int i = 1; i < (int)blockDim.x; ++i) all = is_sum ? all + of_thread[i] : fmax(all, of_thread[i]);
-    __syncthreads();  // before of_thread is written again
-    return all;
-}
-
-__device__ float score(const Word* q, long long q_step, const Word* k, long long k_step, long long width, float scale) {
-    float sum = 0;
-    for (long long i = 0; i < width; ++i) sum += number(q[i * q_step]) * number(k[i * k_step]);
-    return sum * scale;
-}
-
-// A block of threads goes from row to row. Row r sees the columns from r on if `is_left`, else from 0 on; up to
-// r + n_columns - n_rows if `is_right`, else all after. `shared` heads of queries and results have a head of keys.
-extern "C" __global__ void attend_rows(
-    const Word* q, long long q_entry, long long q_head, long long q_row, long long q_column,
-    const Word* k, long long k_entry, long long k_head, long long k_row, long long k_column,
-    const Word* v, long long v_entry, long long v_head, long long v_row, long long v_column,
-    float* out, long long out_entry, long long out_head, long long out_row,
-    float* lse, long long lse_entry, long long lse_head,
-    long long n_entries, long long n_heads, long long shared, long long n_rows, long long n_columns, long long width,
-    long long value_width, float scale, long long is_left, long long is_right, const int* facts) {
-    if (!facts[0]) return;
-    __shared__ float weights[1024];
-    const Matrices queries{q, q_entry, q_head, q_row}, keys{k, k_entry, k_head, k_row},
-        values{v, v_entry, v_head, v_row};
-    const int thread = threadIdx.x, n_threads = blockDim.x;
-    for (long long i = blockIdx.x; i < n_entries * n_heads * n_rows; i += gridDim.x) {
-        const long long row = i % n_rows, head = i / n_rows % n_heads, entry = i / n_rows / n_heads;
-        float* own_out = out + entry * out_entry + head * out_head + row * out_row;
-        float* own_lse = lse + entry * lse_entry + head * lse_head + row;
-        bool is_finite = isfinite(*own_lse);
-        for (long long e = thread; e < value_width; e += n_threads) is_finite = is_finite && isfinite(own_out[e]);
-        if (over_block(is_finite ? 0.0f : 1.0f, true) == 0) continue;
-
-        const long long first = is_left ? row : 0, last = is_right ? row + n_columns - n_rows + 1 : n_columns;
-        const Word* query = queries.row(entry, head, row);
-        float top = -__int_as_float(0x7f800000);
-        for (long long c = first + thread; c < last; c += n_threads)
-            top = fmax(top, score(query, q_column, keys.row(entry, head / shared, c), k_column, width, scale));
-        top = over_block(top, false);
-        const float shift = top == -__int_as_float(0x7f800000) ? 0 : top;
-        float total = 0;
-        for (long long c = first + thread; c < last; c += n_threads)
-            total += exp(score(query, q_column, keys.row(entry, head / shared, c), k_column, width, scale) - shift);
-        total = over_block(total, true);
-
-        for (long long e = thread; e - thread < value_width; e += n_threads) {
-            float sum = 0;
-            for (long long start = first; start < last; start += n_threads) {
-                const long long c = start + thread;
-                __syncthreads();  // before weights is written again
-                if (c < last) {
-                    const Word* key = keys.row(entry, head / shared, c);
-                    weights[thread] = exp(score(query, q_column, key, k_column, width, scale) - shift);
-                    weights[thread] /= total == 0 ? 1 : total;  // here, since a sum of large values might overflow
-                }
-                __syncthreads();
-                for (long long j = 0; e < value_width && j < n_threads && start + j < last; ++j)
-                    sum += weights[j] * number(values.row(entry, head / shared, start + j)[e * v_column]);
+// Returns the sum of exp(score - shift), and finds that shift. It stops at a NaN, so that inputs full of NaN are fast.
+__device__ inline float total_weight(const Row& row, float& shift) {
+    float top = minus_infinity(), total = 0;
+    for (long long j = 0; j < row.n_spans; ++j)
+        for (Span span = row.seen(j); span.first < span.stop && !__any_sync(WARP, total != total); span.first += 32)
+            if (const int column = span.first + threadIdx.x % 32; column < span.stop) {
+                const float score = row.score(column), before = top;
+                top = fmax(top, score);
+                total = total * exp(before - shift_of(top)) + exp(score - shift_of(top));
             }
-            if (e < value_width) own_out[e] = sum;
+    shift = top;
+    for (int step = 16; step > 0; step /= 2) shift = fmax(shift, __shfl_xor_sync(WARP, shift, step));
+    shift = shift_of(shift);
+    total *= exp(top - shift);
+    for (int step = 16; step > 0; step /= 2) total += __shfl_xor_sync(WARP, total, step);
+    return total;
+}
+
+// Weights are divided by their total first, since a sum of large values might overflow.
+__device__ inline void recompute(const Row& row, Result* out, float* lse) {
+    const int lane = threadIdx.x % 32;
+    float shift, sums[WIDEST / 32] = {};
+    const float total = total_weight(row, shift);
+    for (long long j = 0; j < row.n_spans && total > 0; ++j)
+        for (Span span = row.seen(j); span.first < span.stop; span.first += 32) {
+            const float own = span.first + lane < span.stop ? exp(row.score(span.first + lane) - shift) / total : 0;
+            float recent[WIDEST / 32] = {};
+            for (int key = 0; key < min(span.stop - span.first, 32); ++key) {
+                const float weight = __shfl_sync(WARP, own, key);
+                const Input* value = (const Input*)(row.values + (span.first + key) * row.value_step);
+                for (int i = 0; i < WIDEST / 32; ++i)
+                    if (32 * i + lane < row.value_width) recent[i] += weight * widened(value[32 * i + lane]);
+            }
+            for (int i = 0; i < WIDEST / 32; ++i) sums[i] += recent[i];
         }
-        if (thread == 0) *own_lse = total == 0 ? -__int_as_float(0x7f800000) : shift + log(total);
+    for (int i = 0; i < WIDEST / 32; ++i)
+        if (32 * i + lane < row.value_width) out[32 * i + lane] = as_result(total != total ? total : sums[i]);
+    if (lane == 0) *lse = shift + log(total);
+}
+
+// A warp has `at_once` rows, at most 32. Arrays and `spans` are as in attend_tiles.cu. Without spans, token t sees the
+// columns from t on if `is_left`, else from 0 on; up to t + n_columns - n_tokens if `is_right`, else all after.
+extern "C" __global__ void attend_rows(
+    const char* q, long long q_entry, long long q_head, long long q_row,
+    const char* k, long long k_entry, long long k_head, long long k_row,
+    const char* v, long long v_entry, long long v_head, long long v_row,
+    Result* out, float* lse, const Span* spans, long long n_spans, long long is_left, long long is_right,
+    long long n_entries, long long n_heads, long long shared, long long n_tokens, long long n_columns, long long width,
+    long long value_width, float scale, long long at_once) {
+    const long long n_rows = n_entries * n_heads * n_tokens, lane = threadIdx.x % 32;
+    const long long first = ((long long)blockIdx.x * blockDim.x + threadIdx.x) / 32 * at_once;
+    if (first >= n_rows) return;
+    const int n = min(n_rows - first, at_once);
+    const float own_lse = lane < n ? lse[first + lane] : 0;
+    if (!__any_sync(WARP, !isfinite(own_lse)) && are_finite(out + first * value_width, n * value_width)) return;
+    for (long long i = first; i < first + n; ++i) {
+        if (isfinite(__shfl_sync(WARP, own_lse, i - first)) && are_finite(out + i * value_width, value_width)) continue;
+        const long long token = i % n_tokens, head = i / n_tokens % n_heads, entry = i / n_tokens / n_heads;
+        const Span band{int(is_left ? token : 0), int(is_right ? token + n_columns - n_tokens + 1 : n_columns)};
+        const Row row{
+            q + entry * q_entry + head * q_head + token * q_row,
+            k + entry * k_entry + head / shared * k_head, v + entry * v_entry + head / shared * v_head, k_row, v_row,
+            (int)width, (int)value_width, scale, spans ? spans + token : nullptr, n_spans, n_tokens, band};
+        recompute(row, out + i * value_width, lse + i);
     }
 }

@@ -6,28 +6,28 @@ from functools import lru_cache
 from math import prod
 
 from cqs.backend import CudaDevice
-from cqs.backend.arrays import concat_rows, dtype_of, is_cupy, namespace_of
+from cqs.backend.arrays import dtype_of, is_cupy, namespace_of
 from cqs.backend.threads import raise_if_stopped
+from cqs.cuda import repair_rows
 from cqs.kernels import blockwise, cudnn_graphs
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.by_coverage import Part, Shape, cut_by_coverage, part_of
 from cqs.kernels.contract import Attend, KeyChunk, Request
-from cqs.kernels.cudnn_repair import Repair
 from cqs.kernels.region import Region
+from cqs.kernels.tensor_cores import flat, joined_chunks, readable, refusal_of_scale, side_by_side
 from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.schedule.call_shape import effort
 from cqs.schedule.plan_cache import is_cacheable
-from cqs.schedule.settings import BLOCK_BYTES, DEVICE_BLOCK_BYTES
+from cqs.schedule.settings import BLOCK_BYTES
 from cqs.types import Array, Namespace
 
-__all__ = ["attend", "drawback", "refusal"]
+__all__ = ["attend", "attend_shape", "drawback", "only_shape", "refusal"]
 
 _WIDEST = 256  # largest head width
 _FEW_QUERIES = 8  # of a step of decoding, also with drafted tokens
 _CALL_FLOPS = 10**10  # that the gemm kernel computes in the time that Python takes for a call
 _GRAPH_FLOPS = 5 * 10**11  # the same for a graph of 0.1 s, if a few calls use it
-_SMALL, _JOINED = 4, 32  # in blocks: most bytes of a chunk that is concatenated with others, and of all such chunks
 
 _recent_cut = lru_cache(maxsize=256)(cut_by_coverage)  # for further heads and layers; a GPU waits while it is found
 
@@ -46,8 +46,8 @@ def refusal(request: Request) -> str | None:
         return f"takes head widths to {_WIDEST} in multiples of 8, not {p.width} and {p.value_width}"
     if request.changes_scores:
         return "scores are changed before the mask"
-    if not 2.0**-20 <= p.scale <= 2.0**20:
-        return f"takes scales from 2^-20 to 2^20, not {p.scale:g}"
+    if (reason := refusal_of_scale(p.scale)) is not None:
+        return reason
     numbers: list[int | None] = [device.index for device in request.devices if isinstance(device, CudaDevice)]
     widths = p.width, p.value_width
     reasons = (cudnn_graphs.missing(n, widths) for n in numbers or [None])  # all devices use the same kernel
@@ -93,10 +93,11 @@ def attend(
     - queries of several strips: a copy, ``2 * H * T * D``;
     - concatenated chunks: ``min(32 * block_bytes, bytes of all chunks)``, or 0 if no two neighbours have at most
       ``4 * block_bytes`` each;
-    - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; cuDNN's output,
-      ``2 * H * T * E``; copies of arrays that cuDNN cannot read in place, ``2 * H * T * D + 2 * G * S * (D + E)``, or 0
-      for contiguous arrays; and cuDNN's workspace, which is assumed to be 1 MiB. On Hopper it is 256 bytes, but 4 MiB
-      were seen for a single query, and 17 MB on Blackwell. The room for copies mostly covers that;
+    - while a part is computed: its result, ``4 * H * T * (E + 1)``, which is merged in place; cuDNN's results,
+      ``2 * H * T * (E + 2)``; copies of arrays that cuDNN cannot read in place,
+      ``2 * H * T * D + 2 * G * S * (D + E)``, or 0 for contiguous arrays; and cuDNN's workspace, which is assumed to be
+      1 MiB. On Hopper it is 256 bytes, but 4 MiB were seen for a single query, and 17 MB on Blackwell. The room for
+      copies mostly covers that;
     - while the rest is computed: the same for the T of the largest rest, with the memory of `other` in place of copies
       and workspace.
 
@@ -106,9 +107,9 @@ def attend(
     *Precision.* cuDNN rounds the output of each part to 16 bits, as it does the weights. Parts are merged in float32.
 
     *Values that are not finite.* cuDNN gives keys that a diagonal hides the weight 0 if they are in a visible tile. If
-    such a key or value is infinite or NaN, rows that do not see it can become NaN. So the keys and values of parts with
-    a diagonal are checked once, and if one is not finite, `cqs.kernels.cudnn_repair` recomputes the rows that are not
-    finite. cuDNN never reads keys that no query of a part sees, such as padding.
+    such a key or value is infinite or NaN, rows that do not see it can become NaN. So the result of each part is
+    checked, and `cqs.cuda.repair_rows` recomputes the rows that are not finite. cuDNN never reads keys that no query of
+    a part sees, such as padding.
     """
     xp = namespace_of(q=q)
     *batch, H, T, D = q.shape
@@ -117,20 +118,16 @@ def attend(
     if region.scores is not None:
         return other(q, chunks, scale=scale, region=region, threads=threads, block_bytes=block_bytes)
     with q.device:
-        q = _flat(xp, q)
-        chunks = [KeyChunk(_flat(xp, chunk.k), _flat(xp, chunk.v)) for chunk in chunks if chunk.k.shape[-2]]
-        chunks = _joined(xp, chunks, min(block_bytes, DEVICE_BLOCK_BYTES))
-        is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `_side_by_side`
-        q = _side_by_side(xp, [q]) if is_bundled else q
+        q, chunks = flat(q), joined_chunks(xp, chunks, block_bytes)
+        is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `side_by_side`
+        q = side_by_side(xp, [q]) if is_bundled else q
         total = _Total.of(xp, q, E)
         graph_pairs = _GRAPH_FLOPS / max(2 * prod(batch) * H * (D + E), 1)
         cut_of = _recent_cut if is_cacheable(region.mask) else cut_by_coverage
         cut = cut_of(region, tuple(chunk.k.shape[-2] for chunk in chunks), graph_pairs)
-        cut_off = [part.columns for part in cut.parts if part.shape is not Shape.FULL]
-        repair = Repair(_columns(chunks, merged(cut_off))) if total.out.size and cut_off else None
         for part in cut.parts if total.out.size else ():
             raise_if_stopped()
-            total.add_part(q, chunks, part, scale, repair)
+            total.add_part(q, chunks, part, scale)
         for rest in cut.rest if total.out.size else ():
             rest_region = part_of(region, rest.rows, rest.pieces)
             partial = other(
@@ -144,6 +141,26 @@ def attend(
             total.merge(rest.rows, partial)
         total.fill(range(T))
         return Partial(xp.reshape(total.out, (*batch, H, T, E)), xp.reshape(total.lse, (*batch, H, T)))
+
+
+def only_shape(region: Region) -> Shape | None:
+    """Return the shape of a region's visible pairs, if `attend` computes them all as one part; else None."""
+    if region.lead or not region.n_columns:
+        return None
+    cut = cut_by_coverage(region, (region.n_columns,))
+    is_whole = [part[:2] for part in cut.parts] == [(range(region.n_rows), range(region.n_columns))]
+    return cut.parts[0].shape if is_whole and not cut.rest else None
+
+
+def attend_shape(q: Array, k: Array, v: Array, *, scale: float, shape: Shape) -> tuple[Array, Array]:
+    """Return output and log-sum-exp of a part, on the current device. The output has the dtype of the inputs."""
+    if q.ndim != 4:
+        out, lse = attend_shape(flat(q), flat(k), flat(v), scale=scale, shape=shape)
+        return out.reshape(*q.shape[:-1], v.shape[-1]), lse.reshape(q.shape[:-1])
+    q, k, v = readable(q), readable(k), readable(v)
+    out, lse = cudnn_graphs.sdpa(q, k, v, scale=scale, shape=shape)
+    repair_rows(q, k, v, out, lse, scale=scale, moving=shape.value)
+    return out, lse
 
 
 @dataclass(slots=True)
@@ -165,7 +182,7 @@ class _Total:
         """Return a view of some rows."""
         return Partial(self.out[:, :, rows.start : rows.stop, :], self.lse[:, :, rows.start : rows.stop])
 
-    def add_part(self, q: Array, chunks: Sequence[KeyChunk], part: Part, scale: float, repair: Repair | None) -> None:
+    def add_part(self, q: Array, chunks: Sequence[KeyChunk], part: Part, scale: float) -> None:
         """Compute a part: in place if none of its rows is written yet, else in a new array that is merged."""
         [(number, columns)] = in_chunks([part.columns], [chunk.k.shape[-2] for chunk in chunks])
         is_new = not any(part.rows.start < rows.stop and rows.start < part.rows.stop for rows in self.written)
@@ -174,9 +191,7 @@ class _Total:
             partial = Partial(*(self.xp.empty(x.shape, dtype=x.dtype, device=x.device) for x in (view.out, view.lse)))
         queries = q[:, :, part.rows.start : part.rows.stop, :]
         keys = KeyChunk(*(array[:, :, columns.start : columns.stop, :] for array in chunks[number]))
-        cudnn_graphs.sdpa(queries, *keys, partial.out, partial.lse, scale=scale, shape=part.shape)
-        if repair is not None and part.shape is not Shape.FULL:
-            repair.rows(queries, keys, partial, scale, part.shape)
+        partial.out[...], partial.lse[...] = attend_shape(queries, *keys, scale=scale, shape=part.shape)
         if is_new:
             self.written = list(merged([*self.written, part.rows]))
         else:
@@ -196,44 +211,6 @@ class _Total:
                 view.out[...], view.lse[...] = 0, -self.xp.inf
             start = max(start, written.stop)
         self.written = list(merged([*self.written, rows]))
-
-
-def _flat(xp: Namespace, array: Array) -> Array:
-    """Reshape `(*B, H, T, D)` to 4-D, with a single batch axis."""
-    return array if array.ndim == 4 else xp.reshape(array, (prod(array.shape[:-3]), *array.shape[-3:]))
-
-
-def _joined(xp: Namespace, chunks: Sequence[KeyChunk], block_bytes: int) -> list[KeyChunk]:
-    """Concatenate small neighbouring chunks, because copying them costs less than a call for each."""
-    groups: list[list[KeyChunk]] = []
-    joined_bytes = group_bytes = 0
-    for chunk in chunks:
-        chunk_bytes = chunk.k.nbytes + chunk.v.nbytes
-        is_small = chunk_bytes <= _SMALL * block_bytes
-        if groups and is_small and group_bytes and joined_bytes + group_bytes + chunk_bytes <= _JOINED * block_bytes:
-            groups[-1].append(chunk)
-            group_bytes += chunk_bytes
-        else:
-            joined_bytes += group_bytes if groups and len(groups[-1]) > 1 else 0
-            groups.append([chunk])
-            group_bytes = chunk_bytes if is_small else 0
-    joined = []
-    for group in groups:
-        k, v = zip(*group, strict=True)
-        joined.append(group[0] if len(group) == 1 else KeyChunk(_side_by_side(xp, k), _side_by_side(xp, v)))
-    return joined
-
-
-def _side_by_side(xp: Namespace, arrays: Sequence[Array]) -> Array:
-    """Concatenate 16-bit arrays `(B, H, n, D)` along the tokens, with the heads of each token side by side in memory.
-
-    The strides within a batch entry then do not depend on the number of tokens. cuDNN needs a graph for each set of
-    strides. The numbers are copied as integers, because CuPy has few functions for bfloat16.
-    """
-    (B, H, _, D), n = arrays[0].shape, sum(array.shape[-2] for array in arrays)
-    joined = xp.permute_dims(xp.empty((B, n, H, D), dtype=xp.uint16, device=arrays[0].device), (0, 2, 1, 3))
-    concat_rows(xp, [array.view(xp.uint16) for array in arrays], out=joined)
-    return joined.view(arrays[0].dtype)
 
 
 def _columns(chunks: Sequence[KeyChunk], pieces: Sequence[range]) -> list[KeyChunk]:

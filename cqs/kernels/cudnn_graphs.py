@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from cqs.backend.cuda_libraries import import_cupy, load_libraries, missing_library
 from cqs.errors import BackendError
 from cqs.kernels.by_coverage import Shape
+from cqs.kernels.tensor_cores import refusal_of_device
 from cqs.locks import new_lock
 from cqs.problem import dtype_name
 from cqs.types import Array
@@ -26,13 +27,10 @@ _INSTALL = "pip install -U nvidia-cudnn-frontend nvidia-cudnn-cu13 (or -cu12, as
 _PACKAGES = ("nvidia-cudnn-cu12", "nvidia-cudnn-cu13")  # whose files have the same paths
 _OLDEST_FRONTEND, _OLDEST_CUDNN = (1, 28), 91900  # the oldest versions that built every graph
 _NEEDS_BINDINGS = (1, 35)  # frontends that import `cuda.bindings` when they build a graph
-_OLDEST_DEVICE = 80  # compute capability 8.0
 # PyTorch found older versions wrong for single queries there: https://github.com/pytorch/pytorch/issues/193893
 _BLACKWELL, _MENDED = range(100, 120), 92501
 # cuDNN reads keys in place of values there if D <= 128 < E: https://github.com/NVIDIA/cudnn-frontend/issues/2401
 _NARROW = 128
-_ALIGNED = 16  # bytes; alignment that cuDNN needs
-_FAR = 1 << 25  # bytes between rows of a tile, from which cuDNN's offsets of 32 bits may overflow
 _MOST_HEADS = 65535  # and most batch entries: cuDNN builds graphs for more, but cannot launch them
 _MOST_GRAPHS = 512  # maximum number of graphs that a handle caches
 _Q, _K, _V, _OUT, _LSE = range(1, 6)  # tensor IDs in a graph
@@ -82,8 +80,8 @@ def missing(device: int | None = None, widths: tuple[int, int] = (64, 64)) -> st
         capability = int(import_cupy().cuda.Device(device).compute_capability)
     except RuntimeError as error:
         return f"there is no CUDA device ({error})"
-    if capability < _OLDEST_DEVICE:
-        return f"needs a device of compute capability 8.0 or higher, not {capability / 10}; use another kernel"
+    if (reason := refusal_of_device(capability)) is not None:
+        return reason
     if capability in _BLACKWELL and (backend := _load().backend_version()) < _MENDED:
         return f"cuDNN must be {_dotted(_MENDED)} or later on this device, not {_dotted(backend)}; {_remedy()}"
     if capability in _BLACKWELL and widths[0] <= _NARROW < widths[1]:
@@ -125,41 +123,40 @@ def _remedy() -> str:
     return _INSTALL
 
 
-def sdpa(q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, shape: Shape) -> None:
-    """Compute attention into given arrays, on CuPy's current stream of the current device.
+def sdpa(q: Array, k: Array, v: Array, *, scale: float, shape: Shape) -> tuple[Array, Array]:
+    """Compute attention on CuPy's current stream of the current device.
 
     Parameters
     ----------
     q, k, v : CuPy array, `(B, H, n, D)`, `(B, G, s, D)` and `(B, G, s, E)`
-        float16 or bfloat16. They are read in place if their last axis is contiguous, everything else is aligned to 16
-        bytes, and rows are less than 32 MiB apart. Otherwise they are copied.
-    out, lse : CuPy array of float32, `(B, H, n, E)` and `(B, H, n)`
-        Output arrays. `out` gets numbers that were rounded to the dtype of the inputs, see `build_graph`.
+        float16 or bfloat16, and `cqs.kernels.tensor_cores.is_readable`.
     scale : float
         Factor that scores are multiplied by; positive.
     shape : Shape
         Shape of the visible pairs. Every row sees at least one key, so it does not matter what cuDNN writes for rows
         that see none.
+
+    Returns
+    -------
+    out, lse : contiguous CuPy array, `(B, H, n, E)` and `(B, H, n)`
+        The output in the dtype of the inputs, see `build_graph`, and the log-sum-exp in float32.
     """
+    cupy, rows = import_cupy(), q.shape[:-1]
+    out, lse = cupy.empty((*rows, v.shape[-1]), dtype=q.dtype), cupy.empty(rows, dtype=cupy.float32)
     if max(q.shape[:2]) > _MOST_HEADS:
         for own, keys in _halves(q, k):
-            sdpa(q[own], k[keys], v[keys], out[own], lse[own], scale=scale, shape=shape)
-        return
-    cupy = import_cupy()
-    q, k, v = (_readable(cupy, array) for array in (q, k, v))
-    narrow, stats = cupy.empty(out.shape, dtype=q.dtype), cupy.empty(lse.shape, dtype=lse.dtype)
+            half = sdpa(q[own], k[keys], v[keys], scale=scale, shape=shape)
+            out.view(cupy.uint16)[own], lse[own] = half[0].view(cupy.uint16), half[1]
+        return out, lse
     spec = Spec(dtype_name(q), Layout.of(q), Layout.of(k), Layout.of(v), float(scale), shape)
     with _lent(cupy) as (cudnn, runner):
         cudnn.set_stream(handle=runner.handle, stream=cupy.cuda.get_current_stream().ptr)
         graph = runner.graph(cupy, cudnn, spec)
         # CuPy's pools are stream-ordered, so the workspace may be freed before the kernel has run
         workspace = cupy.empty(max(graph.get_workspace_size(), 1), dtype=cupy.uint8)
-        pointers = {uid: array.data.ptr for uid, array in zip(range(1, 6), (q, k, v, narrow, stats), strict=True)}
+        pointers = {_Q: q.data.ptr, _K: k.data.ptr, _V: v.data.ptr, _OUT: out.data.ptr, _LSE: lse.data.ptr}
         graph.execute(pointers, workspace.data.ptr, handle=runner.handle)
-    out[...] = narrow
-    del narrow
-    # on Hopper, cuDNN gives rows of NaN a log-sum-exp of -inf, which would mean that they have seen no key
-    lse[...] = cupy.where((stats == -cupy.inf) & cupy.isnan(out[..., 0]), out[..., 0], stats)
+    return out, lse
 
 
 def build_graph(cudnn: Any, spec: Spec, **where: Any) -> Any:
@@ -293,16 +290,6 @@ def _halves(q: Array, k: Array) -> Iterator[tuple[tuple[slice, ...], tuple[slice
     middle = k.shape[axis] // 2 * shared or n // 2
     for start, stop in ((0, middle), (middle, n)):
         yield (*before, slice(start, stop)), (*before, slice(start // shared, -(-stop // shared)))
-
-
-def _readable(cupy: Any, array: Array) -> Array:
-    """Return the array, or a copy if cuDNN cannot read it in place."""
-    outer = [stride for stride, n in zip(array.strides[:-1], array.shape[:-1], strict=True) if n > 1]
-    is_aligned = all(stride > 0 and stride % _ALIGNED == 0 for stride in outer) and array.data.ptr % _ALIGNED == 0
-    is_near = array.shape[1:3] == (1, 1) or outer[-1] < _FAR  # single queries of heads form one tile
-    if is_aligned and is_near and array.strides[-1] == array.itemsize:
-        return array
-    return array.view(cupy.uint16).copy().view(array.dtype)  # CuPy has few functions for bfloat16
 
 
 def _dotted(version: int) -> str:

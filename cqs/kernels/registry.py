@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from cqs.backend.arrays import is_cupy, is_numpy
 from cqs.errors import OptionError
-from cqs.kernels import blockwise, cudnn, gemm, narrowing, numpy_threads, reference
+from cqs.kernels import blockwise, cudnn, fused, gemm, narrowing, numpy_threads, reference
 from cqs.kernels.contract import Attend, Request
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba import merging as numba_merging
@@ -58,7 +58,7 @@ class Kernel:
 cudnn_attend = partial(cudnn.attend, other=gemm.attend)
 
 # In order of preference for kernel="auto". A new kernel for GPUs also needs entries in `Setting.is_for_gpu`,
-# `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`.
+# `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`, and in `_is_strided` of `cqs.placing`.
 _TABLE = (
     Kernel(
         "numba", numba.attend, "NumPy", is_numpy, numba.refusal, numba_merging.merge_into, numba_narrowing.round_into
@@ -66,6 +66,7 @@ _TABLE = (
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
     Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal, drawback=cudnn.drawback),  # 16 bits only
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores
+    Kernel("fused", fused.attend, "CuPy", is_cupy, fused.refusal),  # only by name, until it has run on a GPU
     Kernel("blockwise", blockwise.attend),  # any library, without a T x S array
     Kernel("reference", reference.attend),  # the plain formula
 )

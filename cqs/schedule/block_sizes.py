@@ -15,6 +15,9 @@ __all__ = [
     "BITS",
     "COLUMNS_IN_ALL",
     "FEW_LANES",
+    "FUSED_BLOCK_BYTES",
+    "FUSED_PARTS",
+    "FUSED_SPANS",
     "LEAST_MASKED_ROWS",
     "LEAST_SPLIT_LANES",
     "LEAST_STEP",
@@ -67,6 +70,8 @@ LINE_BYTES = 64  # of a cache line
 LONGEST_VECTOR = 16  # numbers
 TILE_WIDTH = 32  # 16-bit numbers in a row of an AMX tile
 LEAST_SPLIT_LANES = 64  # queries from which splitting keys into 16-bit numbers pays off
+FUSED_SPANS, FUSED_PARTS = 16, 16  # fused kernel: most spans of a query, and most parts that keys are cut into
+FUSED_BLOCK_BYTES = 8 << 20  # most that it takes for spans, and for the results of parts
 _MANY_HEADS = 4  # key heads
 _MANY_EDGES = 1 << 14  # of all blocks of rows; from there on, most of the time for small tables is spent in Python
 MOST_ITEMS = 2048  # pairs of a head and a block of rows in one table

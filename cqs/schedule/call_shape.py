@@ -113,6 +113,10 @@ class CallShape:
         Whether batch entries or heads have masks of their own.
     n_unlike_blocks : int
         Most blocks of rows that global queries and packed caches add, in any kernel.
+    input_itemsize : int
+        Bytes of a number of the inputs.
+    is_strided : bool
+        Whether the kernel cannot read the inputs in place, because of their strides.
     """
 
     batch: int
@@ -133,6 +137,8 @@ class CallShape:
     may_split_rows: bool = False
     masks_differ: bool = False
     n_unlike_blocks: int = 0
+    input_itemsize: int = 4
+    is_strided: bool = False
 
     @classmethod
     def of(cls, p: AttentionProblem, grain: Grain, sizes: TaskSizes) -> CallShape:
@@ -158,6 +164,7 @@ class CallShape:
             may_split_rows=may_scatter(p.mask) or may_gather,
             masks_differ=not p.mask.is_shared,
             n_unlike_blocks=_n_unlike_blocks(p.mask, sizes.call_rows, sizes.call_keys),
+            input_itemsize=p.itemsize,
         )
 
     @property

@@ -246,7 +246,7 @@ class _Call:
     @classmethod
     def of(cls, p: AttentionProblem, sizes: TaskSizes, grain: Grain, setting: Setting) -> _Call:
         shape = CallShape.of(p, grain, sizes)
-        shape = replace(shape, is_gathered=True) if setting.has_strided_keys else shape
+        shape = replace(shape, is_gathered=True, is_strided=True) if setting.has_strided_keys else shape
         wide, n_kv = DTYPES[p.accumulator_dtype].itemsize, shape.batch * shape.kv_heads
         query, key = shape.n_heads * p.width * p.itemsize, n_kv * (p.width + p.value_width) * p.itemsize
         return cls(shape, wide, query, key, shape.n_heads * (p.value_width + setting.n_sums) * wide)

@@ -8,6 +8,9 @@ from cqs.masks.runs import gap_to_close
 from cqs.schedule.block_sizes import (
     BACKWARD_LANES,
     COLUMNS_IN_ALL,
+    FUSED_BLOCK_BYTES,
+    FUSED_PARTS,
+    FUSED_SPANS,
     LEAST_MASKED_ROWS,
     LEAST_SPLIT_LANES,
     LEAST_STEP,
@@ -93,8 +96,8 @@ def scratch_bytes(kernel: str, call: CallShape, block_bytes: int = BLOCK_BYTES, 
         return (_numba if kernel == "numba" else _numpy)(call, block_bytes, changes_scores)
     if kernel == "gemm":
         return gemm_bytes(call, block_bytes, changes_scores)
-    if kernel == "cudnn":
-        return _cudnn(call, block_bytes)
+    if kernel in ("cudnn", "fused"):
+        return (_cudnn if kernel == "cudnn" else _fused)(call, block_bytes)
     return _reference(call, changes_scores) if kernel == "reference" else _blockwise(call, block_bytes, changes_scores)
 
 
@@ -112,9 +115,20 @@ def _cudnn(call: CallShape, block_bytes: int) -> int:
     queries = rows * call.width * _HALF
     joined = (min(_JOINED_BLOCKS * block_bytes, keys) if call.is_gathered else 0) + queries * call.is_bundled
     result_bytes = rows * (call.value_width + 1) * wide
-    copies = queries + keys + rows * call.value_width * _HALF  # with cuDNN's output
+    copies = queries + keys + rows * (call.value_width * _HALF + wide)  # with cuDNN's results
     gemm = gemm_bytes(call, block_bytes) if call.is_masked or call.is_bundled else 0
     return joined + result_bytes + max(copies + _CUDNN_WORKSPACE, gemm)
+
+
+def _fused(call: CallShape, block_bytes: int) -> int:
+    """Bound the memory of `cqs.kernels.fused.attend`: copies of inputs, a second result, spans, and parts of keys."""
+    rows, room = call.n_heads * call.n_queries, min(block_bytes, FUSED_BLOCK_BYTES)
+    keys = call.batch * call.kv_heads * call.n_keys * (call.width + call.value_width) * call.input_itemsize
+    joined = min(_JOINED_BLOCKS * block_bytes, keys) if call.n_chunks > 1 else 0
+    copies = (rows * call.width * call.input_itemsize + keys) * call.is_strided
+    result_bytes = rows * (call.value_width + 1) * call.itemsize
+    spans = 8 * FUSED_SPANS * call.n_chunks * call.n_queries * (call.is_masked or call.is_bundled)
+    return joined + copies + result_bytes + min(FUSED_PARTS * result_bytes, room) + min(spans, room)
 
 
 class _Limits(NamedTuple):

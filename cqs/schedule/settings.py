@@ -245,7 +245,7 @@ class Setting:
     @property
     def is_for_gpu(self) -> bool:
         """Whether the kernel runs only on GPUs."""
-        return self.kernel in ("cudnn", "gemm")
+        return self.kernel in ("cudnn", "fused", "gemm")
 
     @property
     def n_sums(self) -> int:

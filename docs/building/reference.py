@@ -20,6 +20,7 @@ import cqs.huggingface
 import cqs.jax
 import cqs.jobs
 import cqs.kernels.cudnn
+import cqs.kernels.fused
 import cqs.kernels.gemm
 import cqs.maps
 import cqs.plot
@@ -176,6 +177,7 @@ CHAPTERS = (
             (None, ("cqs.engines.DeviceEngine",)),
             (cqs.kernels.cudnn, ("cqs.kernels.cudnn.attend", "cqs.kernels.cudnn_missing")),
             (cqs.kernels.gemm, ("cqs.kernels.gemm.attend",)),
+            (cqs.kernels.fused, ("cqs.kernels.fused.attend",)),
         ),
     ),
     Chapter(

@@ -15,7 +15,8 @@ from fake_cupy.modules import build
 from fake_cupy.pinned import PinnedMemoryPool
 
 _LIBRARIES = ("cupy", "cupyx", "cupy_backends", "array_api_compat.cupy")
-_CACHES = ("array_api_compat.common", "cqs.backend", "cqs.kernels", "cqs.engines", "cqs.machine")
+_CACHES = ("array_api_compat.common", "cqs.backend", "cqs.cuda", "cqs.kernels", "cqs.engines", "cqs.machine")
+_CACHES += ("cqs.shortcut",)
 _unrelated: set[str] = set()  # names of all other modules
 
 

@@ -18,7 +18,7 @@ def kernel(name: str, writes: Sequence[int] | None = None, launch: bool = False)
     """Register the emulation of a CUDA kernel.
 
     The emulation gets the arguments of the launch, with NumPy arrays in place of CuPy arrays. If `launch` is true, it
-    also gets the keywords `grid`, `block` and `shared_mem`. It can turn an address into an array with `view_at`.
+    also gets the keywords `grid`, `block`, `shared_mem` and `options`. `view_at` turns an address into an array.
 
     `writes` has the positions of the arrays that the kernel writes to. By default these are all arrays, and then two
     streams cannot even read the same array at the same time.
@@ -96,7 +96,7 @@ class RawKernel:
             machine.check_device(a.data.device_id)
         uses = [(machine.find_on_device(a.data.ptr), a._view, i in writes) for i, a in arrays]
         plain = [a._view if isinstance(a, ndarray) else a.ptr if isinstance(a, MemoryPointer) else a for a in args]
-        shape = {"grid": _three(grid), "block": _three(block), "shared_mem": shared_mem}
+        shape = {"grid": _three(grid), "block": _three(block), "shared_mem": shared_mem, "options": self.options}
 
         def work() -> None:
             machine._local.running = (lane, self.name)
