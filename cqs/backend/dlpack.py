@@ -17,7 +17,10 @@ from cqs.errors import BackendError, CQSError
 from cqs.graphs import is_traced_by_torch
 from cqs.types import Array
 
-__all__ = ["BORROWED_TENSORS", "borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views", "stream_of"]
+__all__ = [
+    "BORROWED_TENSORS", "borrowed", "converted", "cupy_as_tensor", "in_autocast", "plain_views", "plain_views_on_gpu",
+    "stream_of",
+]  # fmt: skip
 
 BORROWED_TENSORS = "CPU tensors without `kernel` (bfloat16 needs `pip install ml_dtypes`)"  # by NumPy; for remedies
 _UNREADABLE = (BufferError, TypeError, ValueError, RuntimeError)  # errors for a dtype or layout that only torch has
@@ -92,6 +95,21 @@ def plain_views(arrays: Sequence[Any]) -> tuple[Sequence[Array], Callable[[Array
     try:
         return [_cpu_tensor_as_numpy(x) for x in arrays], _numpy_as_tensor
     except (*_UNREADABLE, ImportError):  # `borrowed` says why, or knows another way
+        return None
+
+
+def plain_views_on_gpu(arrays: Sequence[Any], by_cupy: bool) -> tuple[Sequence[Array], Callable[[Array], Array]] | None:
+    """Do the same for plain CuPy arrays and, if `by_cupy`, plain tensors on a CUDA device."""
+    types = set(map(type, arrays))
+    if types == {getattr(sys.modules.get("cupy"), "ndarray", None)}:
+        return arrays, lambda array: array
+    if not by_cupy or types != {getattr(sys.modules.get("torch"), "Tensor", None)} or is_traced_by_torch():
+        return None
+    if any(not x.is_cuda or x.is_nested or is_negative(x) or may_have_derivative(x) for x in arrays):
+        return None
+    try:
+        return [_cuda_tensor_as_cupy(x) for x in arrays], cupy_as_tensor
+    except (*_UNREADABLE, ImportError):
         return None
 
 
