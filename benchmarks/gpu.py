@@ -144,7 +144,7 @@ def describe_machine() -> dict[str, Any]:
     """Return the hardware and library versions that the figures depend on."""
     cupy, device = import_cupy(), CudaDevice(0)
     runtime = cupy.cuda.runtime
-    torch = _torch()
+    torch = torch_with_cuda()
     return {
         "gpu": device.name,
         "free_gib": round(device.free_bytes() / 2**30, 1),
@@ -216,7 +216,7 @@ def give_back_memory() -> None:
     """Empty the memory pools of CuPy and torch, since neither can use memory that the other caches."""
     gc.collect()
     import_cupy().get_default_memory_pool().free_all_blocks()
-    torch = _torch()
+    torch = torch_with_cuda()
     if torch is not None:
         torch.cuda.empty_cache()
 
@@ -253,7 +253,9 @@ def on_device(case: Case) -> Iterator[tuple[str, Contestant]]:
     q, k, v = (cupy.asarray(case.numbers(seed)) for seed in range(3))
     for W in WORKERS:
         yield f"cqs W={W}", Contestant(lambda W=W: cqs.attention(q, k, v, workers=W, is_causal=case.is_causal))
-    torch = _torch()
+    if case.dtype != "float64":
+        yield "cqs fused", Contestant(lambda: cqs.attention(q, k, v, kernel="fused", is_causal=case.is_causal))
+    torch = torch_with_cuda()
     if torch is None:
         yield "torch", missing(_NO_TORCH)
         return
@@ -366,7 +368,8 @@ def report(result: dict[str, Any]) -> None:
         print(f"left out {reason}: {case}")
 
 
-def _torch() -> Any:
+def torch_with_cuda() -> Any:
+    """Return PyTorch; None if it is not installed, or sees no GPU."""
     try:
         import torch
     except ImportError:
@@ -376,7 +379,7 @@ def _torch() -> Any:
 
 def _stream_cqsa(qkv: Sequence[np.ndarray], is_causal: bool, memory: str) -> object:
     """Run stream-cqsa's attention on arrays in host memory, under a budget of device memory."""
-    torch = _torch()
+    torch = torch_with_cuda()
     if torch is None:
         raise ImportError(_NO_TORCH)
     import stream_cqsa

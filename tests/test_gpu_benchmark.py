@@ -4,6 +4,7 @@ import ast
 import importlib
 import importlib.util
 import json
+import runpy
 import sys
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 
 import cuda_emulation  # noqa: F401  # registers emulations of the library's CUDA kernels
 import fake_cudnn
+import numpy as np
 import pytest
 from fake_cupy import install
 
@@ -65,7 +67,7 @@ def test_contestants_that_are_missing_or_fail_are_named(
     script: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(script, "WORKERS", (1, -1))
-    monkeypatch.setattr(script, "_torch", lambda: None)
+    monkeypatch.setattr(script, "torch_with_cuda", lambda: None)
     found = run(script, tmp_path, "--shortest", "16", "--longest", "64", "--parts", "host", "float")
     errors = {(row["part"], row["name"]): row["error"] for row in found["rows"] if "error" in row}
     peers = {("float", "torch"), ("host", "stream-cqsa 0.01 GiB"), ("host", "stream-cqsa 0.1 GiB")}
@@ -84,7 +86,7 @@ def test_stream_cqsa_is_compared_under_the_same_budget(script: ModuleType, monke
         return SimpleNamespace(cpu=lambda: q)
 
     monkeypatch.setitem(sys.modules, "stream_cqsa", SimpleNamespace(attention=attention))
-    monkeypatch.setattr(script, "_torch", lambda: SimpleNamespace(from_numpy=lambda x: x))
+    monkeypatch.setattr(script, "torch_with_cuda", lambda: SimpleNamespace(from_numpy=lambda x: x))
     monkeypatch.setattr(script, "give_back_memory", lambda: None)
     monkeypatch.setattr(script, "BUDGETS", (0.01, 0.05, 0.1))
     rows = script.measure(script.Case("host", 2, 32, 64, "float16", True), 1)
@@ -184,6 +186,18 @@ def test_without_a_gpu_it_says_so(
         run(script, tmp_path)
     assert stopped.value.code == 2
     assert "must have a CUDA device" in capsys.readouterr().err
+
+
+def test_kernels_are_compared_under_masks(script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "gpu", script)
+    names = runpy.run_path(str(SOURCE.with_name("gpu_kernels.py")))
+    names["main"](["--tokens", "48", "--rounds", "1", "--out", str(tmp_path / "found.json")])
+    rows = json.loads((tmp_path / "found.json").read_text())["rows"]
+    assert set(rows["32 documents"]) == {"cudnn", "fused", "gemm"}
+    assert set(rows["causal, float32"]) == {"fused", "gemm"}
+    for problem in names["problems"](48):  # FlexAttention gets the same mask
+        i, j = np.ix_(range(problem.n_queries), range(48))
+        assert (problem.sees(i, j, names["documents_of"](48)) == problem.mask.visible(i, j)).all()
 
 
 @pytest.mark.parametrize("path", sorted(SOURCE.parent.glob("*.py")), ids=lambda path: path.name)
