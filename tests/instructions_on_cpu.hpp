@@ -30,15 +30,9 @@ std::vector<Copy> copies[most_threads];
 const char* rows[most_threads];
 float left_factor[16][16], right_factor[8][16];  // of the warp that runs
 
-#ifdef FLOAT32
-constexpr int n_terms = 8;
-inline void unpack(float* row, int place, unsigned word) { row[place] = __uint_as_float(word & 0xffffe000); }
-#else
-constexpr int n_terms = 16;
 inline void unpack(float* row, int place, unsigned word) {
     row[2 * place] = widened(word & 0xffff), row[2 * place + 1] = widened(word >> 16);
 }
-#endif
 
 inline void load(unsigned (&words)[4], const char* row, bool is_transposed) {
     if ((size_t)row % 16) __builtin_trap();
@@ -47,8 +41,8 @@ inline void load(unsigned (&words)[4], const char* row, bool is_transposed) {
     const int g = threadIdx.x % 32 / 4, t = threadIdx.x % 4;
     for (int m = 0; m < 4; ++m)
         for (int half = 0; half < 2; ++half) {
-            const char* number = is_transposed ? rows[8 * m + 2 * t + half] + 2 * g : rows[8 * m + g] + 4 * t + 2 * half;
-            std::memcpy((char*)&words[m] + 2 * half, number, 2);
+            const int row = is_transposed ? 2 * t + half : g, column = is_transposed ? g : 2 * t + half;
+            std::memcpy((char*)&words[m] + 2 * half, rows[8 * m + row] + 2 * column, 2);
         }
     wait(false);
 }
@@ -71,7 +65,7 @@ inline void load_matrices(unsigned (&words)[4], const char* row) { on_cpu::load(
 
 inline void load_transposed(unsigned (&words)[4], const char* row) { on_cpu::load(words, row, true); }
 
-inline void multiply_matrices(float (&c)[4], const unsigned (&a)[4], const unsigned (&b)[2]) {
+inline void multiply_matrices(float (&c)[4], const unsigned* a, const unsigned* b) {
     using namespace on_cpu;
     const int g = threadIdx.x % 32 / 4, t = threadIdx.x % 4;
     for (int i = 0; i < 4; ++i) unpack(left_factor[g + i % 2 * 8], t + i / 2 * 4, a[i]);
@@ -79,7 +73,7 @@ inline void multiply_matrices(float (&c)[4], const unsigned (&a)[4], const unsig
     wait(false);
     for (int i = 0; i < 4; ++i) {
         double sum = c[i];
-        for (int j = 0; j < n_terms; ++j) sum += (double)left_factor[g + i / 2 * 8][j] * right_factor[2 * t + i % 2][j];
+        for (int j = 0; j < 16; ++j) sum += (double)left_factor[g + i / 2 * 8][j] * right_factor[2 * t + i % 2][j];
         c[i] = sum;
         if (isfinite(c[i]) && std::abs(c[i]) > std::abs(sum)) c[i] = std::nextafter(c[i], 0.0f);
     }
@@ -87,6 +81,8 @@ inline void multiply_matrices(float (&c)[4], const unsigned (&a)[4], const unsig
 }
 
 inline unsigned rounded_pair(float first, float second) { return narrowed(first) | narrowed(second) << 16; }
+
+inline float difference(float a, float b) { return a - b; }
 
 inline float power_of_2(float x) { return x < -126 ? 0 : std::exp2(x); }
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
-from problems import DTYPES, fitted
+from problems import DTYPES, Problem, fitted, problems
+from test_exactness_on_gpu import _WITH_FIXTURES, for_tensor_cores
 from test_gemm_kernel import _LAYOUTS, Device, _fake, _same_strides, device  # noqa: F401
 from test_masks import masks
 
@@ -163,6 +164,23 @@ def test_spans_hold_each_visible_pair_once(mask: Mask, rows: list[int], columns:
 # --------------------------------------------------------------------------------------- numbers
 
 
+@pytest.mark.lengthy
+@settings(max_examples=settings().max_examples // 2, suppress_health_check=_WITH_FIXTURES)
+@given(problem=problems(("float16", "bfloat16", "float32")))
+def test_any_problem_is_exact(device: Device, problem: Problem) -> None:  # noqa: F811
+    inputs = Inputs(*map(for_tensor_cores, (problem.q, problem.k, problem.v)), problem.scale)
+    mask = Causal() if problem.is_causal else NoMask()
+    inputs.check(inputs.attend(device, mask), mask)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
+def test_real_activations_are_exact(device: Device, real_qkv: tuple[np.ndarray, ...], dtype: str) -> None:  # noqa: F811
+    q, k, v = (x[:, :1000].astype(DTYPES[dtype]) for x in real_qkv)
+    inputs = Inputs(q[:, -40:], k, v, q.shape[-1] ** -0.5)
+    inputs.check(inputs.attend(device, Causal(960)), Causal(960))
+
+
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
 @pytest.mark.lengthy_in_part
@@ -173,7 +191,7 @@ def test_what_is_not_finite_reaches_only_rows_that_see_it(device: Device, poison
 
 
 def test_no_nan_is_lost_where_a_float32_is_split(device: Device) -> None:  # noqa: F811
-    for bits in (0x7FFFFFFF, 0xFFFFFFFF, 0x7F800001):  # the first is that of GPUs; rounding it overflows into the sign
+    for bits in (0x7FFFFFFF, 0xFFFFFFFF, 0x7F800001):  # to round their bits as integers would lose them
         inputs = Inputs.of(heads=(3, 3), sizes=(1, 2, 4, 4))
         for head, x in enumerate((inputs.q, inputs.k, inputs.v)):
             x.view(np.uint32)[head, 0, 0] = bits

@@ -8,14 +8,14 @@
 #include "spans.cuh"
 
 #ifdef FLOAT32
-constexpr int ITEM = 4;
+constexpr int ITEM = 4, PIECES = 3;  // bytes of a number, and 16-bit numbers whose sum it is
 #else
-constexpr int ITEM = 2;
+constexpr int ITEM = 2, PIECES = 1;
 #endif
 constexpr int THREADS = 128, ROWS = 64 * STRIPS;
 constexpr int ROW_BYTES = WIDTH * ITEM, PITCH = ROW_BYTES + 16;  // so that 8 rows begin in different banks
-constexpr int UNROLLED = ITEM == 4 || WIDTH > 128 ? 2 : 16;  // steps of a product with keys; more would spill
-constexpr int STEP = 32 / ITEM;  // terms that tensor cores sum at a time
+constexpr int UNROLLED = ITEM == 4 || WIDTH > 128 ? 1 : 16;  // steps of a product with keys; more would spill
+constexpr int STEP = 16;  // terms that tensor cores sum at a time
 
 #ifdef FLOAT16
 constexpr float LIFT = 14;  // weights are 2^LIFT times as large, since float16 has few digits below 2^-14
@@ -23,60 +23,54 @@ constexpr float LIFT = 14;  // weights are 2^LIFT times as large, since float16 
 constexpr float LIFT = 0;
 #endif
 
-#ifdef FLOAT32
-// A thread's share of a matrix. Tensor cores read 11 binary digits of a float32, so it is split into a sum of two.
-// The lower part of a number that is not finite is NaN.
-template <int N>
+// A thread's share of 16 x 16 numbers, as `multiply_matrices` takes it: four words of two numbers, for each piece.
 struct Factor {
-    unsigned high[N], low[N];
+    unsigned pieces[PIECES][4];
 
-    __device__ void set(int i, unsigned word) {
-        high[i] = (word + 0x1000) & 0xffffe000;
-        low[i] = __float_as_uint(__uint_as_float(word) - __uint_as_float(high[i]));
+    // Three pieces are a float32 exactly. If it is not finite, the later ones are NaN.
+    __device__ void set(int word, float first, float second) {
+        for (int p = 0; p < PIECES; ++p) {
+            const unsigned pair = pieces[p][word] = rounded_pair(first, second);
+            first = difference(first, __uint_as_float(pair << 16));
+            second = difference(second, __uint_as_float(pair & 0xffff0000));
+        }
     }
 };
 
-// Three products have the accuracy of float32, if they are added to the long sum with proper rounding: Ootomo and
-// Yokota, arXiv 2203.03341.
-__device__ inline void add_product(float (&sums)[4], const Factor<4>& a, const Factor<2>& b) {
-    float product[4] = {};
-    multiply_matrices(product, a.low, b.high);
-    multiply_matrices(product, a.high, b.low);
-    multiply_matrices(product, a.high, b.high);
-    for (int i = 0; i < 4; ++i) sums[i] += product[i];
+// Adds the product of `a` with the first or last 8 rows of `b`. Of the nine products of pieces, the three smallest are
+// left out. The largest is mostly exact by itself, and is added with proper rounding: see Ootomo and Yokota, arXiv
+// 2203.03341.
+__device__ inline void add_product(float (&sums)[4], const Factor& a, const Factor& b, int half) {
+    if (PIECES == 1) return multiply_matrices(sums, a.pieces[0], b.pieces[0] + 2 * half);
+    float small[4] = {}, large[4] = {};
+    for (int order = PIECES - 1; order > 0; --order)
+        for (int p = 0; p <= order; ++p) multiply_matrices(small, a.pieces[p], b.pieces[order - p] + 2 * half);
+    multiply_matrices(large, a.pieces[0], b.pieces[0] + 2 * half);
+    for (int i = 0; i < 4; ++i) sums[i] += large[i] + small[i];
 }
 
-// Word i of the weights of a step. Its terms t and t + 4 are the keys 2 t and 2 t + 1, whose weights this thread has.
-__device__ inline unsigned word_of_weights(const float (*weights)[4], int step, int i) {
-    return __float_as_uint(weights[step][i % 2 * 2 + i / 2]);
+// Loads a step of queries or keys. Terms of float32 come in another order, but in the same for both.
+__device__ inline Factor load_rows(const char* row) {
+    Factor factor;
+    load_matrices(factor.pieces[0], row);
+    if (ITEM == 2) return factor;
+    unsigned later[4];
+    load_matrices(later, row + 32);
+    for (int i = 0; i < 4; ++i) factor.set(i, __uint_as_float(factor.pieces[0][i]), __uint_as_float(later[i]));
+    return factor;
 }
 
-// Loads 16 columns of the values of a step, as two transposed matrices.
-__device__ inline void load_values(unsigned (&words)[4], const char* corner) {
-    corner += threadIdx.x % 4 * 2 * PITCH + threadIdx.x % 32 / 4 * ITEM;
-    for (int i = 0; i < 4; ++i) words[i] = *(const unsigned*)(corner + i % 2 * PITCH + i / 2 * 8 * ITEM);
+// Loads 16 columns of a step of values, transposed.
+__device__ inline Factor load_columns(const char* corner) {
+    const int lane = threadIdx.x % 32;
+    Factor factor;
+    if (ITEM == 2) load_transposed(factor.pieces[0], corner + lane % 16 * PITCH + lane / 16 * 16);
+    for (int i = 0; i < 4 && ITEM == 4; ++i) {
+        const char* number = corner + (i % 2 * 8 + lane % 4 * 2) * PITCH + (i / 2 * 8 + lane / 4) * ITEM;
+        factor.set(i, *(const float*)number, *(const float*)(number + PITCH));
+    }
+    return factor;
 }
-#else
-template <int N>
-struct Factor {
-    unsigned words[N];
-
-    __device__ void set(int i, unsigned word) { words[i] = word; }
-};
-
-__device__ inline void add_product(float (&sums)[4], const Factor<4>& a, const Factor<2>& b) {
-    multiply_matrices(sums, a.words, b.words);
-}
-
-__device__ inline unsigned word_of_weights(const float (*weights)[4], int step, int i) {
-    const float* pair = weights[2 * step + i / 2] + i % 2 * 2;
-    return rounded_pair(pair[0], pair[1]);
-}
-
-__device__ inline void load_values(unsigned (&words)[4], const char* corner) {
-    load_transposed(words, corner + threadIdx.x % 16 * PITCH + threadIdx.x % 32 / 16 * 16);
-}
-#endif
 
 // Numbers of a warp's rows, in matrices of 16 x 8. Element i of a matrix is in the thread's row i / 2.
 template <int COLUMNS>
@@ -106,27 +100,21 @@ __device__ inline void multiply_keys(Matrices<KEYS>& scores, const char* queries
     const int lane = threadIdx.x % 32;
     queries += (threadIdx.x / 32 * STRIPS * 16 + lane % 16) * PITCH + lane / 16 * 16;
     keys += (lane / 16 * 8 + lane % 8) * PITCH + lane / 8 % 2 * 16;
-    unsigned words[4];
 #pragma unroll UNROLLED
-    for (int byte = 0; byte < ROW_BYTES; byte += 32) {
-        Factor<4> a[STRIPS];
+    for (int byte = 0; byte < ROW_BYTES; byte += STEP * ITEM) {
+        Factor a[STRIPS];
 #pragma unroll
-        for (int s = 0; s < STRIPS; ++s) {
-            load_matrices(words, queries + s * 16 * PITCH + byte);
-            for (int i = 0; i < 4; ++i) a[s].set(i, words[i]);
-        }
+        for (int s = 0; s < STRIPS; ++s) a[s] = load_rows(queries + s * 16 * PITCH + byte);
 #pragma unroll
         for (int n = 0; n < KEYS / 8; n += 2) {
-            Factor<2> b[2];
-            load_matrices(words, keys + n * 8 * PITCH + byte);
-            for (int i = 0; i < 4; ++i) b[i / 2].set(i % 2, words[i]);
+            const Factor b = load_rows(keys + n * 8 * PITCH + byte);
 #pragma unroll
-            for (int i = 0; i < 2 * STRIPS; ++i) add_product(scores[i / 2][n + i % 2], a[i / 2], b[i % 2]);
+            for (int i = 0; i < 2 * STRIPS; ++i) add_product(scores[i / 2][n + i % 2], a[i / 2], b, i % 2);
         }
     }
 }
 
-// Turns scores into weights, relative to the largest score so far. `decay` is what earlier sums are to be multiplied by.
+// Turns scores into weights, relative to the largest score so far. Earlier sums are to be multiplied by `decay`.
 __device__ inline void weigh(Matrices<KEYS>& scores, OfRows& top, OfRows& total, OfRows& decay, float scale) {
 #pragma unroll
     for (int s = 0; s < STRIPS; ++s)
@@ -153,23 +141,23 @@ __device__ inline void weigh(Matrices<KEYS>& scores, OfRows& top, OfRows& total,
 // A tile is summed by itself first. Otherwise, the rounding of tensor cores towards 0 would add up over all keys.
 __device__ inline void add_values(
     Matrices<WIDTH>& sums, const OfRows& decay, const Matrices<KEYS>& weights, const char* values) {
-    Factor<4> a[STRIPS][KEYS / STEP];
+    Factor a[STRIPS][KEYS / STEP];
 #pragma unroll
     for (int s = 0; s < STRIPS; ++s)
 #pragma unroll
         for (int j = 0; j < KEYS / STEP; ++j)
-            for (int i = 0; i < 4; ++i) a[s][j].set(i, word_of_weights(weights[s], j, i));
+            for (int i = 0; i < 4; ++i) {
+                const float* pair = weights[s][2 * j + i / 2] + i % 2 * 2;
+                a[s][j].set(i, pair[0], pair[1]);
+            }
 #pragma unroll
     for (int n = 0; n < WIDTH / 8; n += 2) {
         Matrices<16> of_tile = {};
 #pragma unroll
         for (int j = 0; j < KEYS / STEP; ++j) {
-            unsigned words[4];
-            load_values(words, values + j * STEP * PITCH + n * 8 * ITEM);
-            Factor<2> b[2];
-            for (int i = 0; i < 4; ++i) b[i / 2].set(i % 2, words[i]);
+            const Factor b = load_columns(values + j * STEP * PITCH + n * 8 * ITEM);
 #pragma unroll
-            for (int i = 0; i < 2 * STRIPS; ++i) add_product(of_tile[i / 2][i % 2], a[i / 2][j], b[i % 2]);
+            for (int i = 0; i < 2 * STRIPS; ++i) add_product(of_tile[i / 2][i % 2], a[i / 2][j], b, i % 2);
         }
 #pragma unroll
         for (int s = 0; s < STRIPS; ++s)

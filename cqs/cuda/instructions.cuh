@@ -1,5 +1,5 @@
 // Instructions of GPUs from Ampere on that CUDA C++ lacks without headers. See NVIDIA's "PTX ISA" for each.
-// One of FLOAT16, BFLOAT16 and FLOAT32 is defined: the type of the inputs.
+// One of FLOAT16, BFLOAT16 and FLOAT32 is defined: the type of the inputs. 16 bits are bfloat16 for the last two.
 
 // Starts to copy 16 bytes to shared memory, or to write zeros there if not `is_read`.
 __device__ inline void start_copy(char* target, const char* source, bool is_read) {
@@ -25,30 +25,26 @@ __device__ inline void load_transposed(unsigned (&words)[4], const char* row) {
                  : "=r"(words[0]), "=r"(words[1]), "=r"(words[2]), "=r"(words[3]) : "r"(address) : "memory");
 }
 
-#if defined(FLOAT16)
-#define PRODUCT "m16n8k16.row.col.f32.f16.f16.f32"
-#define PAIR "f16x2"
-#elif defined(BFLOAT16)
-#define PRODUCT "m16n8k16.row.col.f32.bf16.bf16.f32"
-#define PAIR "bf16x2"
+#ifdef FLOAT16
+#define NARROW "f16"
 #else
-#define PRODUCT "m16n8k8.row.col.f32.tf32.tf32.f32"
+#define NARROW "bf16"
 #endif
 
-// Adds a b^T to c, on tensor cores. a has 16 rows of 32 bytes, and b has 8. Thread 4 g + t of the warp has words t and
-// t + 4 of rows g and g + 8, rows first; of c it has columns 2 t and 2 t + 1 of these rows, columns first.
-// The sum is rounded towards 0, and of a float32 only the first 19 bits are read.
-__device__ inline void multiply_matrices(float (&c)[4], const unsigned (&a)[4], const unsigned (&b)[2]) {
-    asm("mma.sync.aligned." PRODUCT " {%0, %1, %2, %3}, {%4, %5, %6, %7}, {%8, %9}, {%0, %1, %2, %3};"
+// Adds a b^T to c, on tensor cores, and rounds towards 0. a has 16 rows of 16 numbers of 16 bits, and b has 8. Thread
+// 4 g + t of the warp has the words t and t + 4 of row g of b, and of rows g and g + 8 of a, rows first. Of c it has
+// the columns 2 t and 2 t + 1 of these rows, columns first.
+__device__ inline void multiply_matrices(float (&c)[4], const unsigned* a, const unsigned* b) {
+    asm("mma.sync.aligned.m16n8k16.row.col.f32." NARROW "." NARROW ".f32"
+        " {%0, %1, %2, %3}, {%4, %5, %6, %7}, {%8, %9}, {%0, %1, %2, %3};"
         : "+f"(c[0]), "+f"(c[1]), "+f"(c[2]), "+f"(c[3])
         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]));
 }
 
-#ifdef PAIR
 // Rounds two numbers to 16 bits each.
 __device__ inline unsigned rounded_pair(float first, float second) {
     unsigned word;
-    asm("cvt.rn." PAIR ".f32 %0, %1, %2;" : "=r"(word) : "f"(second), "f"(first));
+    asm("cvt.rn." NARROW "x2.f32 %0, %1, %2;" : "=r"(word) : "f"(second), "f"(first));
     return word;
 }
 
@@ -62,7 +58,12 @@ __device__ inline float widened(unsigned short bits) {
     return __uint_as_float((unsigned)bits << 16);
 #endif
 }
-#endif
+
+// Returns a - b, also if that is subnormal: CuPy compiles other arithmetic to give 0 then.
+__device__ inline float difference(float a, float b) {
+    asm("sub.rn.f32 %0, %0, %1;" : "+f"(a) : "f"(b));
+    return a;
+}
 
 // 2^x, within 2 units in the last place.
 __device__ inline float power_of_2(float x) {

@@ -87,8 +87,8 @@ def attend(
     ``min(block_bytes, 8 MiB)`` for spans and for parts of the keys.
 
     *Precision.* For 16-bit inputs, weights are rounded to 16 bits; sums and the result are float32. A float32 is split
-    into two TF32 numbers, and three of their four products are added. That is as accurate as float32, except that
-    inputs and weights below 1e-31 lose digits.
+    into three bfloat16 numbers, and six of their nine products are added. That is as accurate as float32, except that
+    inputs and weights below 1e-33 lose digits.
     """
     xp, rows, E = namespace_of(q=q), q.shape[:-1], chunks[0].v.shape[-1]
     T, S = q.shape[-2], sum(chunk.k.shape[-2] for chunk in chunks)
