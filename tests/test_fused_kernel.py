@@ -73,6 +73,7 @@ _MASKS = {
     "sinks and window": Sinks(4) | SlidingWindow(9, offset=60),
     "documents": Documents([30, 1, 40], [50, 9, 73]) & Causal(55),
     "all but": ~SlidingWindow(5, 5),
+    "a first span that is empty": ~SlidingWindow(T, 5),
 }
 
 
@@ -81,6 +82,18 @@ def test_every_rule_is_exact(device: Device, name: str) -> None:  # noqa: F811
     inputs, mask = Inputs.of("float16"), _MASKS[name].bind((), 2, T, S)
     inputs.check(inputs.attend(device, mask), mask)
     assert was_fused(device)
+
+
+def test_a_row_may_miss_only_the_first_or_last_key_of_a_tile(device: Device) -> None:  # noqa: F811
+    inputs, mask = Inputs.of("float16", sizes=(2, 128, 8, 8)), SlidingWindow(0, 126)
+    inputs.check(inputs.attend(device, mask), mask)
+
+
+def test_padding_is_not_read(device: Device) -> None:  # noqa: F811
+    inputs, mask = Inputs.of("float16", sizes=(2, 50, 8, 8)), KeyLengths(40).bind((), 2, 2, 50)
+    clean = inputs.attend(device, mask)
+    inputs.k[:, 40:] = inputs.v[:, 40:] = np.nan  # rows that were repaired would have other last bits
+    np.testing.assert_array_equal(inputs.attend(device, mask)[0], clean[0])
 
 
 def test_windows_on_a_grid_are_exact(device: Device) -> None:  # noqa: F811

@@ -94,9 +94,13 @@ def test_arguments_of_another_form_are_checked(xp: ModuleType) -> None:
 
 def test_the_result_is_on_the_device_of_the_inputs(xp: ModuleType) -> None:
     [given] = normal("float16", (2, 20, 16))
+    first = xp.asarray(given)
     for number in range(xp.cuda.runtime.getDeviceCount()):
         with xp.cuda.Device(number):
             x = xp.asarray(given)
         out = cqs.attention(x, x, x)
         assert out.device.id == number
         assert_exact(out.get(), given, given, given)
+        if number:
+            with pytest.raises(CQSError, match="device of `q`"):
+                cqs.attention(x, first, x)
