@@ -15,6 +15,7 @@ from test_masked_attention import EXAMPLES, example, hidden_from
 from test_masks import masks
 
 import cqs
+from cqs.errors import OptionError
 from cqs.kernels import Request, cudnn_missing, fused
 from cqs.masks import Causal, Mask, NoMask
 from cqs.problem import AttentionProblem
@@ -100,7 +101,11 @@ def test_real_activations_are_exact_in_every_type(gpu: Gpu, real_qkv: tuple[np.n
 @pytest.mark.lengthy_in_part
 @pytest.mark.parametrize("width", [32, 64, 80, 96, 128, 192, 256])
 def test_usual_widths_are_exact_with_an_odd_length_and_grouped_heads(gpu: Gpu, width: int) -> None:
-    for dtype in _HALVES if gpu.kernel == "fused" and width > 128 else gpu.dtypes:
+    if gpu.kernel == "fused" and width > 128:
+        with pytest.raises(OptionError, match="head widths to 128"):
+            gpu.attend(*normal("float16", *[(1, 1, width)] * 3))
+        return
+    for dtype in gpu.dtypes:
         gpu.check(*normal(dtype, (4, 67, width), (2, 67, width), (2, 67, width)), workers=3, is_causal=True)
 
 

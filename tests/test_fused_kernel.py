@@ -255,7 +255,7 @@ _REFUSED: dict[str, dict[str, Any]] = {
     "not float64": {"dtype": "float64"},
     "to 128 in multiples of 4, not 6 and 6": {"width": 6},
     "to 128 in multiples of 4, not 132": {"width": 132},
-    "to 256 in multiples of 8, not 12": {"width": 12, "dtype": "float16"},
+    "to 128 in multiples of 8, not 12": {"width": 12, "dtype": "float16"},
     "scales from": {"scale": -1.0},
     "scores are changed": {"softcap": 3.0},
     "few spans": {"mask": np.random.default_rng(0).random((9, 9)) < 0.5},

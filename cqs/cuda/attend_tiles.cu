@@ -14,7 +14,7 @@ constexpr int ITEM = 2, PIECES = 1;
 #endif
 constexpr int THREADS = 128, ROWS = 64 * STRIPS;
 constexpr int ROW_BYTES = WIDTH * ITEM, PITCH = ROW_BYTES + 16;  // so that 8 rows begin in different banks
-constexpr int UNROLLED = ITEM == 4 || WIDTH > 128 ? 1 : 16;  // steps of a product with keys; more would spill
+constexpr int UNROLLED = ITEM == 4 ? 1 : 8;  // steps of a product with keys; more would spill registers
 constexpr int STEP = 16;  // terms that tensor cores sum at a time
 
 #ifdef FLOAT16
@@ -84,16 +84,14 @@ __device__ inline int own_row(int strip, int half) {
 
 // Starts to copy the first rows of a span to a tile. What is beyond the span or `n_bytes` becomes 0, and is not read.
 __device__ inline void start_tile(char* tile, const char* first, int row_step, Span span, int n_bytes) {
-    constexpr int LANES = ROW_BYTES % 128 ? 4 : 8, AT_ONCE = THREADS / LANES;  // threads of a row, and rows
+    constexpr int LANES = ROW_BYTES / 16, AT_ONCE = THREADS / LANES;  // threads of a row, and rows
+    static_assert(THREADS % LANES == 0 && KEYS % AT_ONCE == 0);
     const int row = threadIdx.x / LANES, byte = threadIdx.x % LANES * 16;
-    const int n_rows = span.stop - span.first - row;
-    tile += row * PITCH + byte, first += (long long)(span.first + row) * row_step + byte, n_bytes -= byte;
+    const int n_read = byte < n_bytes ? span.stop - span.first - row : 0;
+    tile += row * PITCH + byte, first += (long long)(span.first + row) * row_step + byte;
 #pragma unroll
-    for (int r = 0; r < KEYS; r += AT_ONCE, first += AT_ONCE * row_step) {
-        const int n_read = r < n_rows ? n_bytes : 0;
-#pragma unroll
-        for (int b = 0; b < ROW_BYTES; b += LANES * 16) start_copy(tile + r * PITCH + b, first + b, b < n_read);
-    }
+    for (int r = 0; r < KEYS; r += AT_ONCE, first += (long long)AT_ONCE * row_step)
+        start_copy(tile + r * PITCH, first, r < n_read);
 }
 
 __device__ inline void multiply_keys(Matrices<KEYS>& scores, const char* queries, const char* keys) {

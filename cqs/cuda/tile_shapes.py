@@ -27,8 +27,8 @@ class TileShape(NamedTuple):
         return (self.rows + 2 * self.keys) * pitch + 20 * self.rows + 24
 
 
-# Not measured: the shapes are those that spill no registers on compute capability 8.0 and 9.0.
-_OF_16_BITS = ((32, 128, 32, 2), (64, 128, 32, 2), (128, 64, 64, 2), (256, 64, 32, 2))
+# Not measured: these shapes spill no registers. Rows of 256 numbers did, with some versions of the compiler.
+_OF_16_BITS = ((32, 128, 32, 2), (64, 128, 32, 2), (128, 64, 64, 2))
 _OF_32_BITS = ((32, 64, 32, 2), (64, 64, 32, 2), (128, 64, 16, 2))
 
 TILE_SHAPES = tuple(

@@ -59,7 +59,7 @@ def _unsupported(
         return f"takes float16, bfloat16 and float32, not {dtype}"
     step = ALIGNED // DTYPES[dtype].itemsize
     if tile_shape(dtype, max(widths)) is None or any(width % step or not width for width in widths):
-        return f"takes head widths to {32 * step} in multiples of {step}, not {widths[0]} and {widths[1]}"
+        return f"takes head widths to 128 in multiples of {step}, not {widths[0]} and {widths[1]}"
     if not (mask.hides_nothing or 0 < mask.most_spans <= (_MOST_SCATTERED if may_scatter(mask) else FUSED_SPANS)):
         return "takes masks that give a query few spans of keys"
     capability = min(int(import_cupy().cuda.Device(number).compute_capability) for number in devices)
