@@ -1,7 +1,7 @@
 """torch tensors on a CUDA device are passed without copies, by DLPack; here between fake tensors and a fake CuPy."""
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import cuda_emulation  # noqa: F401  # what the library's CUDA kernels do, for the fake
@@ -174,6 +174,28 @@ def test_a_result_that_is_dropped_is_not_reused_while_a_stream_of_torch_reads_it
             del out, taken[:]
             fake_gpu.check()
             assert_exact(copy.get(), *given)
+
+
+def test_tensors_take_the_shortcut_on_the_stream_of_torch(
+    cupy: ModuleType,  # noqa: F811
+    taken: list[Any],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    as_plain = {"torch": SimpleNamespace(Tensor=fake_cuda_tensor.FakeCudaTensor)}  # subclasses take the long way
+    monkeypatch.setattr("cqs.backend.dlpack.sys", SimpleNamespace(modules=as_plain))
+    given = arrays("bfloat16")
+    with cupy.cuda.Device(1):
+        stream = cupy.cuda.Stream(non_blocking=True)
+        fake_cuda_tensor.use_stream(monkeypatch, stream.ptr)
+        with stream:
+            q, k, v = (on_device(cupy, x) for x in given)
+    with monkeypatch.context() as patch:
+        patch.setattr("cqs.api.prepare_call", None)
+        out, lse = cqs.attention(q, k, v, backend="cupy", return_lse=True)
+    with cupy.cuda.Device(1), stream:
+        assert_exact(on_host(out), *given, lse=on_host(lse))
+    with pytest.raises(BackendError, match="gradients"):
+        cqs.attention(q.requires_grad_(), k, v, backend="cupy", return_lse=True)
 
 
 @pytest.mark.parametrize("backend", ["cupy", None])
