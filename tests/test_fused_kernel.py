@@ -1,12 +1,13 @@
 """The fused kernel on a GPU, or on a fake CuPy whose kernels are emulated in NumPy and, with g++, run on the CPU."""
 
 import itertools
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 import pytest
+import test_gemm_kernel
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from problems import DTYPES, Problem, fitted, problems
@@ -17,7 +18,7 @@ from test_masks import masks
 import cqs
 from cqs.cuda.tile_shapes import TILE_SHAPES, TileShape
 from cqs.errors import OptionError
-from cqs.kernels import KeyChunk, Region, attend_per_head, fused
+from cqs.kernels import KeyChunk, Region, fused, gemm
 from cqs.kernels.column_spans import column_spans, most_column_spans
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Mask, Neighborhood, NoMask, PrefixLM, Sinks, SlidingWindow
 from cqs.schedule.call_shape import CallShape
@@ -27,14 +28,10 @@ from cqs.testing import assert_exact
 T, S = 75, 141
 
 
-@dataclass
-class Inputs:
-    """Arrays of one call."""
+class Inputs(test_gemm_kernel.Inputs):
+    """Arrays of one call, of any sizes."""
 
-    q: np.ndarray
-    k: np.ndarray
-    v: np.ndarray
-    scale: float = 0.25
+    kernel = staticmethod(fused.attend)
 
     @classmethod
     def of(
@@ -44,23 +41,15 @@ class Inputs:
         shapes = (*batch, H, n, D), (*batch, G, s, D), (*batch, G, s, E)
         return cls(*(rng.standard_normal(shape).astype(DTYPES[dtype]) for shape in shapes))
 
-    def attend(self, on: Device, mask: Mask | None = None, cuts: tuple[int, ...] = (), **options: Any) -> Any:
-        """Call the kernel on keys that are cut at these places, and return its result as NumPy arrays."""
-        q, k, v = on.put(self.q, self.k, self.v)
-        ends = itertools.pairwise([0, *cuts, k.shape[-2]])
-        chunks = [KeyChunk(k[..., i:j, :], v[..., i:j, :]) for i, j in ends]
-        options.setdefault("region", Region.whole(q.shape[-2], k.shape[-2], mask))
-        part = attend_per_head(fused.attend, q, chunks, scale=self.scale, **options)
-        return part.out.get(), part.lse.get()
-
     def check(self, found: Any, mask: Mask | None = None) -> None:
-        out, lse = found
         with np.errstate(all="ignore"):
-            assert_exact(out.astype(self.q.dtype), self.q, self.k, self.v, scale=self.scale, mask=mask, lse=lse)
+            super().check((found[0].astype(self.q.dtype), found[1]), mask)
 
 
-def was_fused(on: Device) -> bool:
-    return on.machine is None or set(on.machine.n_launched) <= {"attend_tiles", "attend_rows", "merge_rows"}
+@pytest.fixture(autouse=True)
+def _without_gemm(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail if the kernel passes a call on, which would give an exact result too."""
+    monkeypatch.setattr(fused, "gemm", None)
 
 
 _MASKS = {
@@ -81,7 +70,6 @@ _MASKS = {
 def test_every_rule_is_exact(device: Device, name: str) -> None:  # noqa: F811
     inputs, mask = Inputs.of("float16"), _MASKS[name].bind((), 2, T, S)
     inputs.check(inputs.attend(device, mask), mask)
-    assert was_fused(device)
 
 
 def test_a_row_may_miss_only_the_first_or_last_key_of_a_tile(device: Device) -> None:  # noqa: F811
@@ -99,7 +87,6 @@ def test_padding_is_not_read(device: Device) -> None:  # noqa: F811
 def test_windows_on_a_grid_are_exact(device: Device) -> None:  # noqa: F811
     inputs, mask = Inputs.of("float16", sizes=(90, 90, 8, 8)), Neighborhood((9, 10), 3).bind((), 2, 90, 90)
     inputs.check(inputs.attend(device, mask), mask)
-    assert was_fused(device)
 
 
 @pytest.mark.lengthy_in_part
@@ -109,7 +96,6 @@ def test_every_variant_is_exact_in_whole_tiles_and_at_their_edges(device: Device
     for widths in (shape.width, shape.width - 8), (8, shape.width):
         inputs = Inputs.of(shape.dtype, (1, 1), (n, s, *widths))
         inputs.check(inputs.attend(device, Causal(s - n)), Causal(s - n))
-    assert was_fused(device)
 
 
 @pytest.mark.parametrize("heads", [(6, 2), (3, 3, 3), (2, 1, 2, 6, 1)], ids=str)
@@ -126,8 +112,7 @@ def test_lengths_of_batch_entries(device: Device) -> None:  # noqa: F811
 @pytest.mark.parametrize("block_bytes", [1 << 20, 300])
 def test_keys_may_come_in_chunks_and_spans_in_slabs(device: Device, block_bytes: int) -> None:  # noqa: F811
     inputs, mask = Inputs.of("float16"), _MASKS["sinks and window"]
-    inputs.check(inputs.attend(device, mask, (40, 40, 41), block_bytes=block_bytes), mask)
-    assert was_fused(device)
+    inputs.check(inputs.attend(device, mask, (40, 0, 1, 100), block_bytes=block_bytes), mask)
 
 
 @pytest.mark.parametrize("mask", [NoMask(), SlidingWindow(40, offset=90)], ids=str)
@@ -154,8 +139,7 @@ def test_any_strides(device: Device, name: str) -> None:  # noqa: F811
 def test_bundles_leave_out_what_is_foreign(device: Device, mask: Mask) -> None:  # noqa: F811
     runs = (range(10, 30), range(70, 101), range(200, 224)), (range(40), range(60, 61), range(90, 190))
     region, inputs = Region(*runs, mask, frozenset({(0, 1), (1, 0), (2, 2)})), Inputs.of("float16")
-    inputs.check(inputs.attend(device, region=region, cuts=(40, 41)), Dense(region.visible(range(T), [range(S)])))
-    assert was_fused(device)
+    inputs.check(inputs.attend(device, region=region, sizes=(40, 1, 100)), Dense(region.visible(range(T), [range(S)])))
 
 
 _RUNS = st.lists(st.integers(0, 60), min_size=2, max_size=8, unique=True).map(sorted)
@@ -246,7 +230,6 @@ def test_float32_takes_several_launches_if_a_row_sees_many_keys(monkeypatch: pyt
 def test_any_scale_that_it_takes(device: Device, scale: float) -> None:  # noqa: F811
     inputs = replace(Inputs.of(heads=(1, 1), sizes=(20, S, 16, 8)), scale=scale)
     inputs.check(inputs.attend(device, Causal(100)), Causal(100))
-    assert was_fused(device)
 
 
 # --------------------------------------------------------------------------------------- choice and memory
@@ -279,6 +262,7 @@ def test_an_old_device_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_it_cannot_do_is_passed_on_to_gemm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fused, "gemm", gemm)
     on, inputs = _fake(monkeypatch), Inputs.of()
     unordered = Region((range(T),), (range(100, S), range(100)), Causal(30))
     for region in unordered, Region.whole(T, S, Dense(np.random.default_rng(0).random((T, S)) < 0.5)):

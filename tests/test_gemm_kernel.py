@@ -74,6 +74,7 @@ class Inputs:
     k: np.ndarray
     v: np.ndarray
     scale: float = 0.25
+    kernel = staticmethod(gemm.attend)
 
     @classmethod
     def of(cls, dtype: str = "float32", batch: tuple[int, ...] = (), heads: tuple[int, int] = (4, 2)) -> Inputs:
@@ -88,12 +89,11 @@ class Inputs:
         starts = [0, *ends[:-1]]
         chunks = [KeyChunk(k[..., i:j, :], v[..., i:j, :]) for i, j in zip(starts, ends, strict=True)]
         options.setdefault("region", Region.whole(self.q.shape[-2], self.k.shape[-2], mask))
-        part = attend_per_head(gemm.attend, q, chunks, scale=self.scale, **options)
+        part = attend_per_head(self.kernel, q, chunks, scale=self.scale, **options)
         return part.out.get(), part.lse.get()
 
     def check(self, found: Any, mask: Mask | None = None, **changes: Any) -> None:
-        out, lse = found
-        assert_exact(out, self.q, self.k, self.v, scale=self.scale, mask=mask, lse=lse, **changes)
+        assert_exact(found[0], self.q, self.k, self.v, scale=self.scale, mask=mask, lse=found[1], **changes)
 
 
 _MASKS = {

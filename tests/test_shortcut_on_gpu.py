@@ -1,11 +1,13 @@
 """Calls on a GPU that are one call of a kernel skip checks and planning the second time, and give the same bits."""
 
+import sys
 from types import ModuleType
 from typing import Any
 
 import fake_cudnn
 import numpy as np
 import pytest
+from fake_cupy import Machine
 from test_attention_on_gpu import cupy  # noqa: F401
 from test_exactness_on_gpu import normal
 
@@ -104,3 +106,12 @@ def test_the_result_is_on_the_device_of_the_inputs(xp: ModuleType) -> None:
         if number:
             with pytest.raises(CQSError, match="device of `q`"):
                 cqs.attention(x, first, x)
+
+
+def test_what_cudnn_writes_is_the_output(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_cudnn.install(monkeypatch)
+    x = sys.modules["cupy"].asarray(normal("float16", (1, 16, 512, 64))[0])
+    machine.reset_peaks()
+    cqs.attention(x, x, x, is_causal=True)
+    assert machine.n_launched == {"attend_rows": 1}
+    assert machine.peak_bytes() < 2.05 * x.nbytes
