@@ -155,10 +155,11 @@ def _within_free_memory(place: Place, plan: Plan, plan_for: Callable[[Place], Pl
 
 
 def _is_strided(source: InputSource, setting: Setting) -> bool:
-    """Whether a kernel has to copy arrays that BLAS cannot multiply in place. That of NumPy always copies queries."""
+    """Whether a kernel has to copy arrays that it cannot multiply in place. That of NumPy always copies queries."""
     if setting.is_for_gpu:
         inputs = [like_of(x) for x in (source.q, source.k, source.v)]
-        by_cublas = setting.kernel == "fused" or all(map(is_ready, inputs))
-        return not (by_cublas and (setting.kernel == "gemm" or all(is_readable(x, may_repeat=True) for x in inputs)))
+        if setting.kernel == "fused":
+            return not all(is_readable(x, may_repeat=True) for x in inputs)
+        return not all(map(is_ready, inputs))  # for gemm; plans for cuDNN always count copies
     arrays = (x.array for x in (source.k, source.v) if isinstance(x, ArrayInput))
     return any(isinstance(x, np.ndarray) and not is_blasable(x) for x in arrays)

@@ -2,8 +2,8 @@
 
 Checking arguments and passing one task through worker, engine and tiler take longer than such a call computes. So the
 checks and the plan are remembered for arguments of the same kind, and the kernel is called directly. The compiled
-one even remembers all but the addresses of the arrays. On a GPU, which would wait meanwhile, that is done for calls of
-any length. The result is the same, bit for bit.
+one even remembers all but the addresses of the arrays. On a GPU, which would wait for Python, long calls take the
+shortcut too. The result is the same, bit for bit.
 """
 
 from collections.abc import Callable, Hashable

@@ -1,4 +1,4 @@
-"""The kernel for CuPy arrays under masks that rules describe: one launch on tensor cores, for any lengths.
+"""The kernel for CuPy arrays under masks that rules describe: on tensor cores, and for any lengths.
 
 `cuda/attend_tiles.cu` is told which spans of keys each query sees. It computes only tiles of keys that a block of
 queries reaches, and scores never leave its registers. It is compiled once for each dtype and width.
@@ -87,8 +87,8 @@ def attend(
     ``min(block_bytes, 8 MiB)`` for spans and for parts of the keys.
 
     *Precision.* For 16-bit inputs, weights are rounded to 16 bits; sums and the result are float32. A float32 is split
-    into three bfloat16 numbers, and six of their nine products are added. That is as accurate as float32, except that
-    inputs and weights below 1e-33 lose digits.
+    into three bfloat16 numbers, and six of their nine products are added. That is about as accurate as float32,
+    except that inputs and weights below about 1e-33 lose digits.
     """
     xp, rows, E = namespace_of(q=q), q.shape[:-1], chunks[0].v.shape[-1]
     T, S = q.shape[-2], sum(chunk.k.shape[-2] for chunk in chunks)

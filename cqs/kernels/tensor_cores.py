@@ -41,7 +41,8 @@ def is_readable(array: Array, may_repeat: bool = False) -> bool:
     """
     shape, strides = array.shape, array.strides
     outer = [stride for stride, n in zip(strides[:-1], shape[:-1], strict=True) if n > 1]
-    is_aligned = all(stride >= (not may_repeat) and stride % ALIGNED == 0 for stride in (array.data.ptr, *outer))
+    least = 0 if may_repeat else ALIGNED
+    is_aligned = array.data.ptr % ALIGNED == 0 and all(stride >= least and stride % ALIGNED == 0 for stride in outer)
     is_near = shape[-3:-1] == (1, 1) or not outer or outer[-1] < _FAR  # single queries of heads form one tile
     batch = [axis for axis in range(len(shape) - 3) if shape[axis] > 1]
     is_flat = all(strides[a] == strides[b] * shape[b] for a, b in pairwise(batch))
