@@ -16,7 +16,7 @@ import cqs
 from cqs.backend import HostDevice
 from cqs.backward.kernel import score_gradients
 from cqs.events import BytesUploaded, Event, TaskRetried, TaskStarted
-from cqs.masks import KeyLengths, Mask
+from cqs.masks import Causal, KeyLengths, Mask
 from cqs.schedule import Scheduler, Setting
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.gemm_blocks import buffer_sizes, gemm_block, gemm_bytes
@@ -79,6 +79,23 @@ def test_parts_of_caches_are_exact_within_the_budget(lengths: list[int], caplog:
     assert_exact(out, q, k, k, mask=mask)
     assert sum(isinstance(event, TaskStarted) for event in events) > 1
     assert sum(event.n_bytes for event in events if isinstance(event, BytesUploaded)) < 1.2 * 512 * sum(lengths)
+    assert not caplog.records, "no task ran out of memory"
+
+
+@pytest.mark.parametrize(("n_tokens", "n_tasks", "n_parts"), [(1 << 21, 8, 16), (1 << 17, 1, 3)])
+def test_streamed_keys_get_spare_slots_if_results_return_in_between(n_tokens: int, n_tasks: int, n_parts: int) -> None:
+    plan = planned(*[(8, n_tokens, 64)] * 2, gib=8, mask=Causal())
+    part_bytes = plan.grain.keys * (8 // n_tasks) * 2 * 64 * 2
+    assert (len(plan), plan.slot_bytes.keys) == (n_tasks, n_parts * part_bytes)
+
+
+@pytest.mark.usefixtures("machine")
+def test_spare_slots_of_streamed_keys_fit_in_the_budget(caplog: pytest.LogCaptureFixture) -> None:
+    q, k = (np.random.default_rng(0).standard_normal((2, n, 32), np.float32) for n in (40, 70_001))
+    options: dict[str, Any] = {"backend": "cupy", "memory": "9 MiB"}
+    plan = cqs.plan(q, k, k, **options)
+    assert plan.slot_bytes.keys > 4 * plan.grain.keys * 2 * 32 * 4
+    assert_exact(cqs.attention(q, k, k, **options), q, k, k)
     assert not caplog.records, "no task ran out of memory"
 
 

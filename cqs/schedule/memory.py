@@ -9,7 +9,7 @@ from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.block_sizes import MERGE_BLOCK
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import helper_bytes, scratch_bytes
-from cqs.schedule.settings import Grain, Setting
+from cqs.schedule.settings import Grain, Setting, n_head_blocks
 from cqs.schedule.sizes import TaskSizes
 from cqs.units import format_bytes
 
@@ -36,6 +36,7 @@ MERGE_ROWS = 1 << 16  # the same for merging
 _MERGE_VECTORS = 15  # temporary numbers per row of a merge on a CPU
 _DEVICE_BASE_BYTES = 2 << 20  # alignment of arrays to 512 bytes, and fragmentation of the memory pool
 _SHARE_FOR_SLOTS = 0.9  # share of the unplanned memory that slots may use; their sizes are rounded up
+_MOST_PARTS = 16  # of streamed keys on a device; under a causal mask, the last few of a task are little work
 _CHUNK_BYTES = 2000  # of the objects for a run of keys in a step: arrays, their views for a head, and their places
 _BASE_BYTES = 1_000_000  # threads, events, mask classification, and everything else of constant size
 
@@ -181,10 +182,11 @@ def slot_bytes(
 
     The minimum is what a task needs, plus two groups of keys and one bundle of queries. If there is enough memory, the
     slots hold the keys of two tasks and all queries of one, so that copies wait only for the task before the last. In
-    between, keys and queries get the same fraction of what they lack.
+    between, keys and queries get the same fraction of what they lack. Streamed keys get more slots if the device needs
+    queued work while its thread copies the result of the task before.
     """
     call = _Call.of(problem, sizes, grain, setting)
-    least, most = _fewest_slots(call, sizes, grain), _most_slots(call, sizes, grain)
+    least, most = _fewest_slots(call, sizes, grain), _most_slots(problem, call, sizes, grain)
     missing = most.total - least.total
     if setting.memory is None or missing == 0:
         return least
@@ -199,10 +201,12 @@ def _fewest_slots(call: _Call, sizes: TaskSizes, grain: Grain) -> SlotBytes:
     return SlotBytes(keys * call.key_bytes, 2 * sizes.bundle_rows * call.query_bytes)
 
 
-def _most_slots(call: _Call, sizes: TaskSizes, grain: Grain) -> SlotBytes:
+def _most_slots(p: AttentionProblem, call: _Call, sizes: TaskSizes, grain: Grain) -> SlotBytes:
     least = _fewest_slots(call, sizes, grain)
-    if grain.keys is not None:  # a strip needs only the current part and the next
-        return least
+    if grain.is_streamed:
+        returns_between = sizes.query_rows < p.n_queries or n_head_blocks(p, grain) > 1
+        n_keys = min(_MOST_PARTS * sizes.ahead_keys, p.n_keys) if returns_between else 0
+        return replace(least, keys=max(n_keys * call.key_bytes, least.keys))
     keys, queries = 2 * sizes.key_tokens * call.key_bytes, sizes.query_rows * call.query_bytes
     return SlotBytes(max(keys, least.keys), max(queries, least.queries))
 
