@@ -299,3 +299,12 @@ def test_the_tiler_refuses_sink_logits_of_another_library_before_it_writes() -> 
     with pytest.raises(BackendError, match="`sink_logits` must be of the same library as `out`"):
         cqs.Tiler(cqs.plan(q, k, v, sink_logits=logits), out, array_api_strict.asarray(logits[:, None]))
     assert (out == 1).all()
+
+
+def test_a_plan_says_that_numpy_computes_a_score_mod() -> None:
+    x = np.ones((1, 8, 4), np.float32)
+    if cqs.plan(x, x, x).setting.kernel != "numba":
+        pytest.skip("needs Numba")
+    plan = cqs.plan(x, x, x, score_mod=lambda score, b, h, i, j: 2 * score)
+    assert str(plan).endswith("kernel    numpy; not numba: it does not compile a score_mod")
+    assert cqs.plan(x, x, x, softcap=30).computed_by == ""

@@ -224,12 +224,14 @@ class Plan(Projection):
     @property
     def computed_by(self) -> str:
         """Kernel and devices, and why preferred kernels cannot be used. Empty if there is nothing to report."""
-        setting = self.setting
-        if not setting.devices and not setting.passed_over:
+        setting, kernel, passed_over = self.setting, self.setting.kernel, self.setting.passed_over
+        if setting.computing_kernel != kernel and "score_mod" in setting.score_options:
+            kernel, passed_over = setting.computing_kernel, (*passed_over, (kernel, "it does not compile a score_mod"))
+        if not setting.devices and not passed_over:
             return ""
         devices = f" on {' and '.join(setting.devices)}" if setting.devices else ""
-        reasons = "".join(f"; not {name}: {reason}" for name, reason in setting.passed_over)
-        return f"{setting.kernel}{devices}{reasons}"
+        reasons = "".join(f"; not {name}: {reason}" for name, reason in passed_over)
+        return f"{kernel}{devices}{reasons}"
 
     def _repr_html_(self) -> str:
         from html import escape
