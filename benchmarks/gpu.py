@@ -254,7 +254,8 @@ def on_device(case: Case) -> Iterator[tuple[str, Contestant]]:
     for W in WORKERS:
         yield f"cqs W={W}", Contestant(lambda W=W: cqs.attention(q, k, v, workers=W, is_causal=case.is_causal))
     if case.dtype != "float64":
-        yield "cqs fused", Contestant(lambda: cqs.attention(q, k, v, kernel="fused", is_causal=case.is_causal))
+        other = "gemm" if case.dtype == "float32" else "fused"  # the next after the default
+        yield f"cqs {other}", Contestant(lambda: cqs.attention(q, k, v, kernel=other, is_causal=case.is_causal))
     torch = torch_with_cuda()
     if torch is None:
         yield "torch", missing(_NO_TORCH)

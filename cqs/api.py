@@ -144,11 +144,11 @@ def attention(
     kernel : {"auto", "numba", "numpy", "cudnn", "fused", "gemm", "blockwise", "reference"}
         Implementation that computes each task. "auto" takes the fastest one that supports the call. For NumPy arrays
         this is "numba" if Numba is installed, else "numpy"; the same holds for torch tensors in main memory. For CuPy
-        arrays and `backend="cupy"` it is "cudnn" for float16 and bfloat16 where possible, else "gemm"; a printed plan
+        arrays and `backend="cupy"` it is the first of "cudnn", "fused" and "gemm" that suits the call; a printed plan
         says which, and why. Other arrays get "blockwise". "reference" is the plain formula, which holds all scores in
         memory. "numba" is compiled; it passes a `score_mod` on to "numpy". Its first call in a process takes half a
         second longer, and 20 to 70 seconds if it has not been compiled for this type of processor before, either for
-        float64 or for the other dtypes. "fused" is an experimental kernel for GPUs, which "auto" does not take.
+        float64 or for the other dtypes.
     engine : Engine or Executor, optional
         Engine or `concurrent.futures.Executor` that runs the tasks; by default the threads of this process, see
         `cqs.engines.LocalEngine`. It cannot be given if inputs are copied to a GPU.

@@ -130,7 +130,7 @@ def test_a_device_that_is_full_divides_the_task(monkeypatch: pytest.MonkeyPatch)
     q, k, v = (rng.standard_normal((4, 600, 64), dtype=np.float32) for _ in range(3))
     machine, recorder = install(monkeypatch, n_devices=1, memory=3 << 20), Recorder()
     memory = "64 MiB"  # more than the device has
-    out = cqs.attention(q, k, v, backend="cupy", memory=memory, workers=1, on_event=recorder)
+    out = cqs.attention(q, k, v, backend="cupy", kernel="gemm", memory=memory, workers=1, on_event=recorder)
     machine.check()
     assert recorder.counters.n_retries > 0
     assert_exact(out, q, k, v)
@@ -185,7 +185,7 @@ def test_arrays_on_a_device_are_computed_in_large_blocks_if_they_fit(machine: Ma
     import cupy
 
     x = cupy.zeros((4, 8192, 16), dtype=cupy.float32)
-    plans = [cqs.plan(x, x, x, memory=memory, workers=1) for memory in ("8 GiB", "200 MiB")]
+    plans = [cqs.plan(x, x, x, kernel="gemm", memory=memory, workers=1) for memory in ("8 GiB", "200 MiB")]
     assert [plan.grain.block_bytes for plan in plans] == [256 << 20, 128 << 20]
     assert all(plan.projected_bytes <= plan.setting.memory for plan in plans)
 
@@ -237,7 +237,8 @@ def test_an_output_over_an_input_is_refused(machine: Machine) -> None:
 
 def test_a_plan_says_which_kernel_and_why(machine: Machine, qkv: list[np.ndarray]) -> None:
     plan = cqs.plan(*qkv, backend="cupy")
-    assert "kernel    gemm on cuda:0 Fake GPU; not cudnn: takes float16 and bfloat16, not float32" in str(plan)
+    assert "kernel    fused on cuda:0 Fake GPU; not cudnn: takes float16 and bfloat16, not float32" in str(plan)
+    assert cqs.plan(*qkv, backend="cupy", softcap=30).computed_by.startswith("gemm on")
     with pytest.raises(OptionError, match="`kernel` must take arrays of cupy, got 'numpy', which takes NumPy"):
         cqs.plan(*qkv, backend="cupy", kernel="numpy")
     with pytest.raises(OptionError, match="`kernel` must support this call, got 'cudnn': takes float16"):

@@ -2,8 +2,6 @@
 
 `cuda/attend_tiles.cu` is told which spans of keys each query sees. It computes only tiles of keys that a block of
 queries reaches, and scores never leave its registers. It is compiled once for each dtype and width.
-
-It has only run in a simulation on CPUs, so `kernel="auto"` does not choose it.
 """
 
 from collections.abc import Iterator, Sequence

@@ -54,8 +54,8 @@ class Kernel:
     drawback: Callable[[Request], str | None] = lambda request: None
 
 
-# the gemm kernel computes the masks that cuDNN does not support
-cudnn_attend = partial(cudnn.attend, other=gemm.attend)
+# the fused kernel computes the masks that cuDNN does not support, or passes them on to gemm
+cudnn_attend = partial(cudnn.attend, other=fused.attend)
 
 # In order of preference for kernel="auto". A new kernel for GPUs also needs entries in `Setting.is_for_gpu`,
 # `scratch_bytes` and `_DEVICE_FLOPS` of `cqs.schedule`, and in `_is_strided` of `cqs.placing`.
@@ -65,8 +65,8 @@ _TABLE = (
     ),
     Kernel("numpy", numpy_threads.attend, "NumPy", is_numpy),  # BLAS on a thread pool
     Kernel("cudnn", cudnn_attend, "CuPy", is_cupy, cudnn.refusal, drawback=cudnn.drawback),  # 16 bits only
+    Kernel("fused", fused.attend, "CuPy", is_cupy, fused.refusal),  # also float32, and any lengths
     Kernel("gemm", gemm.attend, "CuPy", is_cupy, gemm.refusal),  # any mask and any change of scores
-    Kernel("fused", fused.attend, "CuPy", is_cupy, fused.refusal),  # only by name, until it has run on a GPU
     Kernel("blockwise", blockwise.attend),  # any library, without a T x S array
     Kernel("reference", reference.attend),  # the plain formula
 )

@@ -11,7 +11,7 @@ from cqs.schedule.traffic import TaskReads, Traffic
 __all__ = ["Rates", "Run", "decoding_seconds", "scattering_seconds"]
 
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
-_DEVICE_FLOPS = {"cudnn": 5e14, "fused": 1e14, "gemm": 3e13}  # FLOP/s of recent data-centre GPUs, by kernel
+_DEVICE_FLOPS = {"cudnn": 5e14, "fused": 1e14, "gemm": 3e13}  # FLOP/s on an H200; fused has 4e13 to 2.7e14, by dtype
 _OTHER_DEVICE_FLOPS, _DEVICE_BYTES = 5e12, 1e10  # FLOP/s of other kernels; bytes/s between host and device
 _TASK_SECONDS = 2e-4  # overhead of each task
 _CALL_SECONDS = 1e-4  # overhead of each kernel call, if other work goes on meanwhile

@@ -109,15 +109,17 @@ def helper_bytes(kernel: str, call: CallShape, block_bytes: int, changes_scores:
 
 
 def _cudnn(call: CallShape, block_bytes: int) -> int:
-    """Bound the memory of `cqs.kernels.cudnn.attend`: joined inputs, plus a part or the rest by the gemm kernel."""
+    """Bound the memory of `cqs.kernels.cudnn.attend`: joined inputs, plus a part or the rest by fused or gemm."""
     rows, n_kv, wide = call.n_heads * call.n_queries, call.batch * call.kv_heads, call.itemsize
     keys = n_kv * call.n_keys * (call.width + call.value_width) * _HALF
     queries = rows * call.width * _HALF
     joined = (min(_JOINED_BLOCKS * block_bytes, keys) if call.is_gathered else 0) + queries * call.is_bundled
     result_bytes = rows * (call.value_width + 1) * wide
     copies = queries + keys + rows * (call.value_width * _HALF + wide)  # with cuDNN's results
-    gemm = gemm_bytes(call, block_bytes) if call.is_masked or call.is_bundled else 0
-    return joined + result_bytes + max(copies + _CUDNN_WORKSPACE, gemm)
+    rest = 0
+    if call.is_masked or call.is_bundled:
+        rest = max(_fused(replace(call, is_strided=True), block_bytes), gemm_bytes(call, block_bytes))
+    return joined + result_bytes + max(copies + _CUDNN_WORKSPACE, rest)
 
 
 def _fused(call: CallShape, block_bytes: int) -> int:
