@@ -85,6 +85,7 @@ nav:
       - Experiments of your own: how-to/experiments.md
   - What it does: features.md
   - Speed: speed.md
+  - Speed on a GPU: speed-on-a-gpu.md
   - Accuracy: accuracy.md
   - When CQS wins: when-cqs-wins.md
   - Lessons:

@@ -14,8 +14,8 @@
 # **Question.** How can a GPU compute and copy at once, and what do we gain?
 #
 # A GPU has its own memory. Data must first come over a link, which is slow. When does that matter, and how can we hide
-# it? You do not need a GPU: the last pictures show yours, or else the CPU in its place. (The GPU code of cqs has only
-# run in simulation so far.) All other times are *computed* from rates that we state, and not measured.
+# it? You do not need a GPU: the last pictures show yours, or else the CPU in its place. All other times are
+# *computed* from rates that we state, and not measured.
 
 # %%
 from collections import deque

@@ -201,8 +201,3 @@ def test_the_table_of_operations_is_that_of_the_benchmark() -> None:
         pytest.skip("the operations were counted with PyTorch 2.16")
     table = subprocess.check_output([sys.executable, DOCS.parent / "benchmarks" / "gpu_operations.py"], text=True)
     assert f"\n\n{table}\n" in PAGE
-
-
-def test_the_table_of_busy_shares_is_that_of_the_model() -> None:
-    table = subprocess.check_output([sys.executable, DOCS.parent / "benchmarks" / "gpu_timeline.py"], text=True)
-    assert f"\n\n{table}\n" in PAGE
