@@ -1,5 +1,6 @@
 """A session on a fake GPU: which device it uses, how much of its memory, and copies that take several pieces."""
 
+import threading
 from math import prod
 from typing import Any
 
@@ -9,13 +10,14 @@ import pytest
 from fake_cupy import Machine
 
 import cqs
-from cqs.backend import CudaDevice, cuda, padded_bytes
+from cqs.backend import CudaDevice, cuda_pinned, padded_bytes
 from cqs.backend.cuda import arrays_device
-from cqs.backend.cuda_pinned import copy_on_threads
+from cqs.backend.row_parts import COPYING_THREADS
+from cqs.testing import assert_exact
 
 
 def test_arrays_may_be_larger_than_all_pinned_buffers(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cuda, "_PINNED_BYTES", 64)
+    monkeypatch.setattr(cuda_pinned, "_PINNED_BYTES", 64)
     arrays = [np.arange(3 * 7 * 9, dtype=dtype).reshape(3, 7, 9).mT for dtype in (np.float16, np.float64)]
     with CudaDevice(0).opened() as session:
         slot = session.slot(padded_bytes(arrays))
@@ -25,7 +27,7 @@ def test_arrays_may_be_larger_than_all_pinned_buffers(machine: Machine, monkeypa
         before = machine.used[0]
         first, second = (session.download(x + 1) for x in filled)
         np.testing.assert_array_equal(first.result(), arrays[0] + 1)
-        third = session.download(filled[0])  # while the second is waiting for buffers
+        third = session.download(filled[0])  # before the second is asked for
         np.testing.assert_array_equal(third.result(), arrays[0])
         np.testing.assert_array_equal(second.result(), arrays[1] + 1)
         assert machine.used[0] == before
@@ -107,15 +109,58 @@ def test_pinned_memory_is_kept_for_the_next_session(machine: Machine, monkeypatc
             slot.wait()
             np.testing.assert_array_equal(session.download(filled).result(), x)
 
-    monkeypatch.setattr(cuda, "_PINNED_BYTES", 64)
+    monkeypatch.setattr(cuda_pinned, "_PINNED_BYTES", 64)
     copy_there_and_back(np.arange(800.0).reshape(-1, 4))
     monkeypatch.setattr(cupy.cuda, "PinnedMemory", None)
     copy_there_and_back(-np.arange(800.0).reshape(-1, 4))
 
 
-@pytest.mark.parametrize("shape", [(64,), (63,), (1, 50), (3, 7, 9)], ids=str)
-def test_threads_share_a_copy(monkeypatch: pytest.MonkeyPatch, shape: tuple[int, ...]) -> None:
+@pytest.fixture
+def many_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let all copying threads share even short arrays, on any machine."""
+    monkeypatch.setattr(cuda_pinned, "_PINNED_BYTES", 256)
+    monkeypatch.setattr(cuda_pinned, "_LEAST_BYTES", 16)
     monkeypatch.setattr("cqs.backend.row_parts._LEAST_NUMBERS", 4)
-    source = np.arange(2 * prod(shape)).reshape(*shape[:-1], -1)[..., ::2]
-    copy_on_threads(target := np.zeros(shape, int), source)
-    np.testing.assert_array_equal(target, source)
+    for module in "cqs.backend.cuda_pinned", "cqs.tiler":
+        monkeypatch.setattr(f"{module}.available_cpus", lambda wanted: wanted)
+
+
+@pytest.mark.usefixtures("many_threads")
+@pytest.mark.parametrize("shape", [(0, 4), (64,), (63,), (1, 500), (3, 70, 9)], ids=str)
+def test_threads_share_copies_and_each_byte_is_reported_once(machine: Machine, shape: tuple[int, ...]) -> None:
+    source, events = np.arange(2 * prod(shape)).reshape(*shape[:-1], 2 * shape[-1])[..., ::2], list[Any]()
+    with CudaDevice(1).opened() as session:
+        session.listen(events.append)
+        slot = session.slot(padded_bytes([source, source]))
+        filled = slot.fill([source, -source])
+        slot.wait()
+        np.testing.assert_array_equal(session.download(filled[0] - filled[1]).result(), 2 * source)
+    copied = {what: sum(e.n_bytes for e in events if e.what == what) for what in ("copy in", "copy out")}
+    assert copied == {"copy in": 2 * source.nbytes, "copy out": source.nbytes}
+
+
+@pytest.mark.usefixtures("many_threads")
+def test_pieces_are_copied_at_the_same_time(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    together, copy = threading.Barrier(COPYING_THREADS, timeout=60), np.copyto
+
+    def copy_together(target: np.ndarray, source: np.ndarray) -> None:
+        if target.dtype == np.float32:  # the fake copies bytes
+            together.wait()
+        copy(target, source)
+
+    x = np.arange(64 * COPYING_THREADS, dtype=np.float32)
+    monkeypatch.setattr(np, "copyto", copy_together)
+    with CudaDevice(2).opened() as session:
+        slot = session.slot(x.nbytes)
+        [filled] = slot.fill([x])
+        slot.wait()
+        np.testing.assert_array_equal(session.download(filled).result(), x)
+
+
+@pytest.mark.usefixtures("many_threads")
+@pytest.mark.parametrize("devices", [[0], [1, 2]], ids=str)
+def test_threads_write_results_to_a_strided_output(machine: Machine, devices: list[int]) -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 4, 90, 16), np.float32)
+    out, options = np.zeros((2, 90, 4, 16), np.float32).swapaxes(1, 2), {"workers": 3, "strategy": "tiles"}
+    cqs.attention(q, k, v, out=out, backend="cupy", devices=devices, kernel="gemm", **options)
+    assert_exact(out, q, k, v)

@@ -152,11 +152,11 @@ def test_pinned_memory_is_there_again_after_failures(
         slot, there = session.slot(x.nbytes), session.upload(x)
         with monkeypatch.context() as patch:
             patch.setattr(place, name, fails)
-            for _ in range(6):  # more times than there are buffers
+            for _ in range(10):  # more times than there are buffers
                 with pytest.raises(runtime.CUDARuntimeError, match="cudaErrorMemoryAllocation"):
                     slot.fill([x])
                 with pytest.raises(runtime.CUDARuntimeError, match="cudaErrorMemoryAllocation"):
-                    session.download(there)
+                    session.download(there).result()
         [filled] = slot.fill([x])
         slot.wait()
         assert session.download(filled).result().tolist() == session.download(there).result().tolist() == x.tolist()

@@ -1,4 +1,4 @@
-"""CUDA devices, through CuPy: three streams, slots with events, and a ring of pinned buffers.
+"""CUDA devices, through CuPy: three streams, slots with events, and rings of pinned buffers.
 
 CuPy's memory pool reuses memory in the order of one stream, and does not know whether another stream still reads it.
 So all memory is allocated on the computing stream. Slots may be freed only after `CudaSession.synchronise`, and a
@@ -6,22 +6,21 @@ download keeps its array until it has been copied.
 """
 
 import sys
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from array_api_compat import is_cupy_array
 
 from cqs.backend.cuda_libraries import cuda_devices, import_cupy, load_libraries
 from cqs.backend.cuda_memory import allocate_at_most, own_pool
-from cqs.backend.cuda_pinned import Buffer, Ring, copy_on_threads
+from cqs.backend.cuda_pinned import Ring
 from cqs.backend.cuda_times import CudaTimes
-from cqs.backend.device import ALIGNED_BYTES, row_parts
+from cqs.backend.device import HostArray, padded_bytes
 from cqs.checks import whole_number
 from cqs.errors import BackendError
 from cqs.events import Event
@@ -30,9 +29,6 @@ from cqs.types import Array, Namespace
 __all__ = ["SHARE_OF_FREE", "CudaDevice", "arrays_device", "cuda_number", "free_bytes_beside"]
 
 SHARE_OF_FREE = 0.9  # of a device's free memory that a call may use by default
-HostArray = npt.NDArray[Any]
-
-_PINNED_BYTES = 8 << 20  # of a pinned buffer
 
 
 def cuda_number(value: object) -> int:
@@ -70,8 +66,7 @@ class CudaDevice:
     @property
     def name(self) -> str:
         """Index and model of the GPU."""
-        properties = import_cupy().cuda.runtime.getDeviceProperties(self.index)
-        return f"cuda:{self.index} {properties['name'].decode()}"
+        return f"cuda:{self.index} {_model(self.index)}"
 
     @property
     def xp(self) -> Namespace:
@@ -103,6 +98,12 @@ class CudaDevice:
                     yield session
                 finally:
                     session.close()
+
+
+@cache
+def _model(index: int) -> str:
+    """Return the model of a GPU. CUDA reads all its properties for that, which is slow."""
+    return str(import_cupy().cuda.runtime.getDeviceProperties(index)["name"].decode())
 
 
 def free_bytes_beside(array: Array) -> int:
@@ -178,13 +179,12 @@ class CudaSession:
         self._name = name
         self._times: CudaTimes | None = None
         self.computing, self.copying_in, self.copying_out = (cupy.cuda.Stream(non_blocking=True) for _ in range(3))
-        self._in, self._out = Ring(cupy, _PINNED_BYTES), Ring(cupy, _PINNED_BYTES)
-        self._downloads: deque[_Download] = deque()  # started but not complete, in the order of their copies
+        self.ring_in, self.ring_out = Ring(cupy, self.copying_in), Ring(cupy, self.copying_out)
 
     def upload(self, array: HostArray) -> Array:
         """Copy an array to the device on the computing stream, so that no event is needed."""
         copy = self.cupy.empty(array.shape, array.dtype)
-        with self.span(self.computing, "copy in", array.nbytes):
+        with self._span("copy in", array.nbytes):
             copy.set(np.ascontiguousarray(array), stream=self.computing)
         return copy
 
@@ -193,11 +193,8 @@ class CudaSession:
         return _Slot(self, size)
 
     def download(self, array: Array) -> _Download:
-        """Start to copy an array back to the host."""
-        download = _Download(self, self.cupy.ascontiguousarray(array))
-        self._downloads.append(download)
-        download.advance()
-        return download
+        """Prepare to copy an array back to the host."""
+        return _Download(self, self.cupy.ascontiguousarray(array))
 
     def synchronise(self) -> None:
         """Wait for all three streams."""
@@ -207,58 +204,29 @@ class CudaSession:
     def listen(self, emit: Callable[[Event], object]) -> None:
         """Time all operations from now on, and report them to `emit`."""
         self._times = CudaTimes(self.cupy, self._name, self.computing, emit)
+        self.ring_in.span = partial(self._times.span, self.copying_in, "copy in")
+        self.ring_out.span = partial(self._times.span, self.copying_out, "copy out")
 
     @contextmanager
     def timed(self, task: int) -> Iterator[None]:
         """Time what is computed inside the context, and report the operations that have finished so far."""
-        with self.span(self.computing, "compute", task=task):
+        with self._span("compute", task=task):
             yield
         if self._times is not None:
             self._times.tell()
 
-    def span(self, stream: Any, what: str, n_bytes: int = 0, task: int = -1) -> AbstractContextManager[None]:
-        """Time what is put on a stream inside the context, if there is a listener."""
-        return nullcontext() if self._times is None else self._times.span(stream, what, n_bytes, task)
+    def _span(self, what: str, n_bytes: int = 0, task: int = -1) -> AbstractContextManager[None]:
+        """Time what is put on the computing stream inside the context, if there is a listener."""
+        return nullcontext() if self._times is None else self._times.span(self.computing, what, n_bytes, task)
 
     def close(self) -> None:
         """Wait for all streams, so that no memory is freed while it is in use, even after an error."""
         with suppress(self.cupy.cuda.runtime.CUDARuntimeError):  # the error has been raised where it happened
             self.synchronise()
-            self._in.close()
-            self._out.close()
+            self.ring_in.close()
+            self.ring_out.close()
             if self._times is not None:
                 self._times.tell()
-        self._downloads.clear()
-
-    def copy_in(self, target: int, array: HostArray) -> None:
-        """Copy an array to an address on the device, piece by piece through pinned memory."""
-        runtime = self.cupy.cuda.runtime
-        for part in row_parts(array, _PINNED_BYTES):
-            buffer = self._in.taken(may_wait=True)
-            assert buffer is not None
-            with ExitStack() as afterwards:  # also after an error, since the copy may have begun
-                afterwards.callback(self._in.give_back, buffer)
-                afterwards.callback(buffer.copied.record, self.copying_in)
-                copy_on_threads(buffer.viewed(part.nbytes).view(part.dtype).reshape(part.shape), part)
-                kind = runtime.memcpyHostToDevice
-                with self.span(self.copying_in, "copy in", part.nbytes):
-                    runtime.memcpyAsync(target, buffer.address, part.nbytes, kind, self.copying_in.ptr)
-            target += part.nbytes
-
-    def next_out(self) -> Buffer | None:
-        """Return a free pinned buffer for a download, or None if all are in use."""
-        return self._out.taken()
-
-    def copied_out(self, buffer: Buffer) -> None:
-        """Make a buffer from `next_out` available again."""
-        self._out.give_back(buffer)
-
-    def finish_until(self, last: _Download) -> None:
-        """Complete downloads in order, up to and including `last`."""
-        while any(download is last for download in self._downloads):
-            self._downloads.popleft().complete()
-            if self._downloads:
-                self._downloads[0].advance()  # before a later download takes all pinned buffers
 
 
 class _Slot:
@@ -273,15 +241,12 @@ class _Slot:
         self.free()  # pending kernels may still use this memory, which the pool has reused
 
     def fill(self, arrays: Sequence[HostArray]) -> tuple[Array, ...]:
-        session, offset, filled = self._session, 0, []
+        session = self._session
+        places = [(self._memory.data + padded_bytes(arrays[:i]), array) for i, array in enumerate(arrays)]
         session.copying_in.wait_event(self._free)
-        for array in arrays:
-            place = session.cupy.ndarray(array.shape, array.dtype, memptr=self._memory.data + offset)
-            session.copy_in(place.data.ptr, array)
-            filled.append(place)
-            offset += -(-array.nbytes // ALIGNED_BYTES) * ALIGNED_BYTES
+        session.ring_in.copy_in([(pointer.ptr, array) for pointer, array in places])
         self._full.record(session.copying_in)
-        return tuple(filled)
+        return tuple(session.cupy.ndarray(array.shape, array.dtype, memptr=pointer) for pointer, array in places)
 
     def wait(self) -> None:
         self._session.computing.wait_event(self._full)
@@ -294,50 +259,18 @@ class _Slot:
 
 
 class _Download:
-    """See `cqs.backend.Download`."""
+    """See `cqs.backend.Download`. The thread that asks for the result copies it, while the device goes on computing."""
 
     def __init__(self, session: CudaSession, array: Array) -> None:
         self._session = session
         self._array = array
         self._host = np.empty(array.shape, array.dtype)
-        self._bytes = self._host.reshape(-1).view(np.uint8)
-        self._next = 0
-        self._under_way: deque[tuple[Buffer, int, int]] = deque()
-        computed = session.cupy.cuda.Event(disable_timing=True)
-        computed.record(session.computing)
-        session.copying_out.wait_event(computed)
+        self._computed = session.cupy.cuda.Event(disable_timing=True)
+        self._computed.record(session.computing)
 
     def result(self) -> HostArray:
-        self._session.finish_until(self)
+        if self._array is not None:
+            self._session.copying_out.wait_event(self._computed)
+            self._session.ring_out.copy_out([(self._array.data.ptr, self._host)])
+            self._array = None
         return self._host
-
-    def advance(self) -> None:
-        """Start to copy further pieces while there are free pinned buffers."""
-        session, runtime = self._session, self._session.cupy.cuda.runtime
-        while self._next < self._bytes.size:
-            buffer = session.next_out()
-            if buffer is None:
-                return
-            size = min(_PINNED_BYTES, self._bytes.size - self._next)
-            source, kind = self._array.data.ptr + self._next, runtime.memcpyDeviceToHost
-            try:
-                with session.span(session.copying_out, "copy out", size):
-                    runtime.memcpyAsync(buffer.address, source, size, kind, session.copying_out.ptr)
-                buffer.copied.record(session.copying_out)
-            except BaseException:
-                session.copied_out(buffer)  # safe, because later copies into it come after this one
-                raise
-            self._under_way.append((buffer, self._next, size))
-            self._next += size
-
-    def complete(self) -> None:
-        """Wait for each piece, and copy it to its place in the result."""
-        self.advance()
-        while self._under_way:
-            buffer, offset, size = self._under_way.popleft()
-            buffer.copied.synchronize()
-            copy_on_threads(self._bytes[offset : offset + size], buffer.viewed(size))
-            self._session.copied_out(buffer)
-            self.advance()
-        assert self._next == self._bytes.size, "whoever waits first has pinned memory"
-        self._array = None

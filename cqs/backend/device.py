@@ -2,7 +2,7 @@
 
 Opening a `Device` for a run gives a `Session`. It has three streams, for uploads, computing and downloads, which run
 concurrently. They are synchronised only by slots and downloads. A `Slot` is filled when its old contents are no longer
-read, and it is read when it is full. A `Download` starts when its array has been computed.
+read, and it is read when it is full. A `Download` waits until its array has been computed.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +14,9 @@ import numpy.typing as npt
 from cqs.events import Event
 from cqs.types import Array, Namespace
 
-__all__ = ["ALIGNED_BYTES", "Device", "Download", "Session", "Slot", "TimedSession", "padded_bytes", "row_parts"]
+__all__ = [
+    "ALIGNED_BYTES", "Device", "Download", "HostArray", "Session", "Slot", "TimedSession", "padded_bytes", "row_parts",
+]  # fmt: skip
 
 ALIGNED_BYTES = 256  # alignment of arrays in a slot
 
@@ -74,7 +76,7 @@ class Session(Protocol):
         """
 
     def download(self, array: Array) -> Download:
-        """Start to copy an array back, as soon as it has been computed."""
+        """Copy an array back once it has been computed, at the latest when the result is asked for. Do not wait."""
 
     def synchronise(self) -> None:
         """Wait until all computations and copies have finished."""
