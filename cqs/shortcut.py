@@ -24,7 +24,7 @@ from cqs.broadcasting import unexpanded
 from cqs.call import prepare_call
 from cqs.graphs import hidden_from_checkpoints
 from cqs.kernels import KERNELS, KeyChunk, Region, attend_per_head, cudnn
-from cqs.kernels.by_coverage import Shape
+from cqs.kernels.band_parts import Shape
 from cqs.kernels.contract import gathered
 from cqs.kernels.numba import kernel as numba
 from cqs.kernels.numba.repeats import Repeat

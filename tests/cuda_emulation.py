@@ -12,7 +12,7 @@ import fake_cupy
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-from cqs.kernels.by_coverage import Shape
+from cqs.kernels.band_parts import Shape
 
 _NAMED_ALIKE = "attend_rows", "attend_tiles", "merge_rows", "scan_values"  # the others are in softmax_block.cu
 
@@ -162,13 +162,13 @@ def attend_tiles(*arguments: Any) -> None:
 
 @fake_cupy.kernel("attend_rows", writes=(12, 13))
 def attend_rows(*arguments: Any) -> None:
-    out, lse, spans, n_spans, is_left, is_right, B, H, shared, n, s, D, E, scale, _ = arguments[12:]
+    out, lse, spans, n_spans, lowest, highest, B, H, shared, n, s, D, E, scale, _ = arguments[12:]
     assert out.flags.c_contiguous
     assert lse.flags.c_contiguous
     if np.isfinite(out).all() and np.isfinite(lse).all():
         return
     q, k, v = _inputs(arguments, (B, H, n), (B, H // shared, s, D), E)
-    visible = _in_spans(spans, n_spans, n, s) & Shape((bool(is_left), bool(is_right))).visible(n, s)
+    visible = _in_spans(spans, n_spans, n, s) & Shape(lowest, highest).visible(n, s)
     for b, h, r in np.argwhere(~(np.isfinite(out).all(axis=-1) & np.isfinite(lse))):
         scores = k[b, h, visible[r]] @ q[b, h, r] * scale
         top = np.fmax.reduce(scores, initial=np.float32(-np.inf))

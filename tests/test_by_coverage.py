@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cqs.kernels import Region, by_coverage
-from cqs.kernels.by_coverage import Shape, cut_by_coverage, part_of
+from cqs.kernels.band_parts import FULL, Shape
+from cqs.kernels.by_coverage import cut_by_coverage, part_of
 from cqs.kernels.cudnn_graphs import Layout, Spec, _mask_options
 from cqs.masks import Causal, Coverage, Dense, Documents, Mask, NoMask, PrefixLM, Sinks, SlidingWindow
 
@@ -64,6 +65,8 @@ def test_every_visible_pair_is_in_one_part(case: tuple[Region, list[int]], least
     for rows, columns, shape in cut.parts:
         seen = shape.visible(len(rows), len(columns))
         assert seen.any(axis=1).all(), "a row of a part sees nothing"
+        assert seen.any(axis=0).all(), "a column of a part is not seen"
+        assert shape == FULL or 1 < len(rows) <= len(columns)
         assert np.count_nonzero(seen) == shape.n_pairs(len(rows), len(columns))
         assert np.count_nonzero((ends[:-1] <= columns.start) & (columns.stop <= ends[1:])) >= 1
         times[rows.start : rows.stop, columns.start : columns.stop] += seen
@@ -81,7 +84,7 @@ def test_keys_that_stream_by_a_diagonal_want_two_graphs() -> None:
     for first in range(0, n, part):
         region = Region((range(n),), (range(first, first + part),), Causal())
         kinds |= {(len(rows), len(columns), shape) for rows, columns, shape in cut_by_coverage(region, [part]).parts}
-    assert kinds == {(part, part, Shape.FULL), (part, part, Shape.CAUSAL)}
+    assert kinds == {(part, part, FULL), (part, part, Shape(last=0))}
 
 
 @given(regions(), st.integers(1, 20))
@@ -111,9 +114,9 @@ def test_a_million_rows_take_little_memory(mask: Mask) -> None:
     assert cut.parts or cut.rest
 
 
-@given(st.sampled_from(Shape), st.integers(1, 9), st.integers(0, 9))
-def test_a_shape_is_what_cudnn_is_told(shape: Shape, n: int, more: int) -> None:
-    s = n + more
+@given(st.none() | st.integers(0, 4), st.none() | st.integers(0, 4), st.integers(1, 9), st.integers(0, 9))
+def test_a_shape_is_what_cudnn_is_told(left: int | None, right: int | None, n: int, more: int) -> None:
+    s, shape = n + more, Shape(None if left is None else -left, None if right is None else more + right)
     at = Layout((1, 1, n, 8), (8 * n, 8 * n, 8, 1))
     spec = Spec("float16", at, at._replace(dims=(1, 1, s, 8)), at, 1.0, shape)
     graph = object.__new__(fake_cudnn.pygraph)
@@ -127,14 +130,30 @@ def test_a_shape_is_what_cudnn_is_told(shape: Shape, n: int, more: int) -> None:
 
 def test_runs_that_are_full_make_one_part() -> None:
     region = Region((range(40, 60), range(80, 90)), (range(0, 10), range(20, 30), range(30, 35)), Causal())
-    assert [tuple(part) for part in cut_by_coverage(region, [25]).parts] == [(range(30), range(25), Shape.FULL)]
+    assert [tuple(part) for part in cut_by_coverage(region, [25]).parts] == [(range(30), range(25), FULL)]
     assert len(cut_by_coverage(region, [10, 15]).parts) == 2
 
 
 def test_an_unaligned_causal_square_is_two_parts() -> None:
     [causal, full] = sorted(cut_by_coverage(Region.whole(100, 80, Causal(10)), [80]).parts, key=lambda p: p.rows.start)
-    assert causal == (range(70), range(80), Shape.CAUSAL)
-    assert full == (range(70, 100), range(80), Shape.FULL)
+    assert causal == (range(70), range(80), Shape(last=10))
+    assert full == (range(70, 100), range(80), FULL)
+
+
+@pytest.mark.parametrize(
+    ("n_queries", "mask", "shape"),
+    [
+        (500, SlidingWindow(7), Shape(-7, 0)),
+        (500, SlidingWindow(300), Shape(-300, 0)),
+        (500, SlidingWindow(497), Shape(-497, 0)),
+        (500, SlidingWindow(7, 20), Shape(-7, 20)),
+        (500, SlidingWindow(400, 300), Shape(-400, 300)),
+        (400, SlidingWindow(150, 0, 100), Shape(-50, 100)),
+    ],
+    ids=str,
+)
+def test_a_window_is_one_part(n_queries: int, mask: Mask, shape: Shape) -> None:
+    assert cut_by_coverage(Region.whole(n_queries, 500, mask), [500]) == (((range(n_queries), range(500), shape),), ())
 
 
 def test_many_small_documents_are_left_to_the_other_kernel() -> None:

@@ -13,9 +13,8 @@ from test_gemm_kernel import Device, Inputs, device  # noqa: F401
 
 from cqs.cuda import compiling, merge_rows, repair_rows, scan_values
 from cqs.kernels import KeyChunk, Region, gemm
-from cqs.kernels.by_coverage import Shape
 from cqs.kernels.gemm_products import is_ready
-from cqs.masks import Causal
+from cqs.masks import Causal, SlidingWindow
 from cqs.testing import assert_exact
 
 
@@ -145,6 +144,15 @@ def test_rows_that_are_far_apart_are_repaired(axis: int) -> None:
     poisoned = k.copy()
     poisoned[-1, -1, -1, -1] = np.nan  # which the first row does not see
     out, lse = np.full(q.shape, np.nan, np.float16), np.zeros(q.shape[:-1], np.float32)
-    repair_rows(*(far(x, axis, 1) for x in (q, poisoned, v)), out, lse, scale=0.25, moving=Shape.CAUSAL.value)
+    repair_rows(*(far(x, axis, 1) for x in (q, poisoned, v)), out, lse, scale=0.25, band=(-1, 0))
     assert_exact(out[0], q[0], k[0], v[0], scale=0.25, is_causal=True, lse=lse[0])
     np.testing.assert_array_equal(out[1, :, 0], v[1, :, 0])
+
+
+@pytest.mark.usefixtures("on_numpy")
+@pytest.mark.parametrize(("left", "right"), [(0, 0), (3, 0), (2, 40), (60, 1)])
+def test_rows_are_repaired_within_a_band(left: int, right: int) -> None:
+    q, k, v = (x.astype(np.float16) for x in normal(*[(1, 2, 45, 8)] * 3))
+    out, lse = np.full(q.shape, np.nan, np.float16), np.zeros(q.shape[:-1], np.float32)
+    repair_rows(q, k, v, out, lse, scale=0.25, band=(-left, right))
+    assert_exact(out, q, k, v, scale=0.25, mask=SlidingWindow(left, right), lse=lse)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from cqs.kernels.by_coverage import Shape
+from cqs.kernels.band_parts import Shape
 from cqs.kernels.cudnn_graphs import Layout, Spec, build_graph
 
 # in the format of `cudnn.create_device_properties(0).serialize()`, with values from the data sheet
@@ -49,6 +49,11 @@ H200 = {
     "totalGlobalMem": 150000000000,
     "cudaDeviceId": 0,
 }
+# `Shape.first`, and how far `Shape.last` is beyond the corner
+SHAPES = {
+    "full": (None, None), "causal": (None, 0), "later": (0, None), "band": (0, 0), "causal window": (-1, 0),
+    "window": (-1, 1), "full, then later": (-1, None), "causal, then full": (None, 1),
+}  # fmt: skip
 
 
 @functools.cache
@@ -69,7 +74,7 @@ def described_device() -> tuple[Any, dict[str, Any]]:
 
 
 def spec(
-    shape: Shape = Shape.FULL,
+    shape: str = "full",
     n: int = 1000,
     s: int = 1000,
     widths: tuple[int, int] = (128, 128),
@@ -87,30 +92,33 @@ def spec(
             return Layout(dims, (tokens * heads * width, width, heads * width, 1))
         return Layout(dims, (heads * tokens * width, tokens * width, width, 1))
 
-    return Spec(dtype, layout(batch, H, n, D), layout(batch, G, s, D), layout(batch, G, s, E), 0.088, shape)
+    first, beyond = SHAPES[shape]
+    band = Shape(first, None if beyond is None else s - n + beyond)
+    return Spec(dtype, layout(batch, H, n, D), layout(batch, G, s, D), layout(batch, G, s, E), 0.088, band)
 
 
 SPECS = {
     **{
-        f"{dtype}, {shape.name}": spec(shape, dtype=dtype)
-        for dtype, shape in itertools.product(("float16", "bfloat16"), Shape)
+        f"{dtype}, {shape}": spec(shape, dtype=dtype)
+        for dtype, shape in itertools.product(("float16", "bfloat16"), SHAPES)
     },
-    **{f"more keys, {shape.name}": spec(shape, s=1500) for shape in Shape},
-    **{f"one more key, {shape.name}": spec(shape, 777, 778) for shape in Shape},
-    **{f"two queries, {shape.name}": spec(shape, 2, 5) for shape in Shape},
+    **{f"more keys, {shape}": spec(shape, s=1500) for shape in SHAPES},
+    **{f"one more key, {shape}": spec(shape, 777, 778) for shape in SHAPES},
+    **{f"three queries, {shape}": spec(shape, 3, 6) for shape in SHAPES},
     **{
-        f"widths {D}, {E}, {shape.name}": spec(shape, 300, 400, widths=(D, E))
-        for shape in Shape
+        f"widths {D}, {E}, {shape}": spec(shape, 300, 400, widths=(D, E))
+        for shape in SHAPES
         for D, E in ((8, 8), (32, 32), (64, 64), (72, 40), (64, 128), (128, 64), (192, 128), (8, 256), (256, 256))
     },
+    "two queries": spec("band", 2, 5),
     "one query": spec(n=1),
     "one query, one key": spec(n=1, s=1),
     "fewer keys": spec(s=3),
     "no shared heads": spec(heads=(8, 8)),
     "one key head": spec(heads=(8, 1), batch=3),
-    "tokens first": spec(Shape.CAUSAL, order="BTHD"),
-    **{f"bundled strips, {shape.name}": spec(shape, 300, 400, order="BTHD") for shape in Shape},
-    "a million tokens": spec(Shape.CAUSAL, 1 << 20, 1 << 20),
+    "tokens first": spec("causal", order="BTHD"),
+    **{f"bundled strips, {shape}": spec(shape, 300, 400, order="BTHD") for shape in SHAPES},
+    "a million tokens": spec("causal", 1 << 20, 1 << 20),
 }
 
 

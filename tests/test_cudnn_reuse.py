@@ -5,14 +5,15 @@ from types import ModuleType
 
 import numpy as np
 import pytest
-from fake_cupy import cupy, fake_gpu  # noqa: F401
+from fake_cupy import Machine, cupy, fake_gpu  # noqa: F401
 from test_cudnn_kernel import CASES, Case, check, computed, cudnn  # noqa: F401
 
 import cqs
 from cqs.kernels import KeyChunk, Region, cudnn_graphs, tensor_cores
-from cqs.kernels.by_coverage import Shape, cut_by_coverage
+from cqs.kernels.band_parts import FULL
+from cqs.kernels.by_coverage import cut_by_coverage
 from cqs.kernels.cudnn import attend
-from cqs.masks import Causal, Documents, KeyLengths
+from cqs.masks import Causal, Documents, KeyLengths, Mask, SlidingWindow
 from cqs.testing import assert_exact
 
 
@@ -85,7 +86,7 @@ def test_a_graph_is_not_used_for_another_dtype_or_other_strides(cupy: ModuleType
     for dtype, wider in (("bfloat16", None), *(("float16", n) for n in (None, 0, 1, 2))):
         q, k, v = Case(queries=4, keys=4, dtype=dtype).arrays()
         inputs = (cupy.asarray(np.tile(x, 1 + (n == wider)))[None, ..., :16] for n, x in enumerate((q, k, v)))
-        out, _ = cudnn_graphs.sdpa(*inputs, scale=1, shape=Shape.FULL)
+        out, _ = cudnn_graphs.sdpa(*inputs, scale=1, shape=FULL)
         assert_exact(out.get()[0], q, k, v, scale=1)
 
 
@@ -144,6 +145,27 @@ def test_unequal_documents_get_graphs_by_their_work_and_not_by_their_share(n_doc
     cut = cut_by_coverage(Region.whole(n, n, Documents(lengths)), [n], graph_pairs=997**2)
     assert [len(part.rows) for part in cut.parts] == [997, 998, 999]
     assert [rest.rows for rest in cut.rest] == [range(sum(lengths[:-3]))]
+
+
+@pytest.mark.parametrize("mask", [SlidingWindow(5), SlidingWindow(5, 9)], ids=str)
+def test_a_window_is_one_call_of_cudnn(fake_gpu: Machine, cupy: ModuleType, cudnn: ModuleType, mask: Mask) -> None:  # noqa: F811
+    q, k, v = Case().arrays()
+    assert_exact(cqs.attention(*map(cupy.asarray, (q, k, v)), mask=mask).get(), q, k, v, mask=mask)
+    assert len(cudnn.graphs) == 1
+    assert {name for name in fake_gpu.n_launched if "_rows" in name or "_tiles" in name} == {"attend_rows"}
+
+
+def test_the_fused_kernel_gets_the_rest_and_finds_its_spans_once(
+    fake_gpu: Machine,  # noqa: F811
+    cupy: ModuleType,  # noqa: F811
+    cudnn: ModuleType,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (q, k, v), mask = Case().arrays(), Documents([3, 4, 2, 5, 6] * 2)
+    for n in 1, 2:
+        assert_exact(cqs.attention(*map(cupy.asarray, (q, k, v)), mask=mask, kernel="cudnn").get(), q, k, v, mask=mask)
+        assert (cudnn.graphs, fake_gpu.n_launched["attend_tiles"]) == ([], n)
+        monkeypatch.setattr("cqs.kernels.column_spans._as_columns", None)
 
 
 def test_a_mask_is_analysed_once(cupy: ModuleType, cudnn: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811

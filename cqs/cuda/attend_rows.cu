@@ -106,12 +106,12 @@ __device__ inline void recompute(const Row& row, Result* out, float* lse) {
 }
 
 // A warp has `at_once` rows, at most 32. Arrays and `spans` are as in attend_tiles.cu. Without spans, token t sees the
-// columns from t on if `is_left`, else from 0 on; up to t + n_columns - n_tokens if `is_right`, else all after.
+// columns from t + lowest to t + highest.
 extern "C" __global__ void attend_rows(
     const char* q, long long q_entry, long long q_head, long long q_row,
     const char* k, long long k_entry, long long k_head, long long k_row,
     const char* v, long long v_entry, long long v_head, long long v_row,
-    Result* out, float* lse, const Span* spans, long long n_spans, long long is_left, long long is_right,
+    Result* out, float* lse, const Span* spans, long long n_spans, long long lowest, long long highest,
     long long n_entries, long long n_heads, long long shared, long long n_tokens, long long n_columns, long long width,
     long long value_width, float scale, long long at_once) {
     const long long n_rows = n_entries * n_heads * n_tokens, lane = threadIdx.x % 32;
@@ -123,7 +123,7 @@ extern "C" __global__ void attend_rows(
     for (long long i = first; i < first + n; ++i) {
         if (isfinite(__shfl_sync(WARP, own_lse, i - first)) && are_finite(out + i * value_width, value_width)) continue;
         const long long token = i % n_tokens, head = i / n_tokens % n_heads, entry = i / n_tokens / n_heads;
-        const Span band{int(is_left ? token : 0), int(is_right ? token + n_columns - n_tokens + 1 : n_columns)};
+        const Span band{int(max(token + lowest, 0LL)), int(min(token + highest + 1, n_columns))};
         const Row row{
             q + entry * q_entry + head * q_head + token * q_row,
             k + entry * k_entry + head / shared * k_head, v + entry * v_entry + head / shared * v_head, k_row, v_row,

@@ -50,7 +50,7 @@ def n_tile_blocks(q: Array, k: Array, shape: TileShape) -> int:
 
 def repair_rows(
     q: Array, k: Array, v: Array, out: Array, lse: Array, *, scale: float, spans: Array | None = None,
-    moving: tuple[bool, bool] = (False, False),
+    band: tuple[int, int] | None = None,
 ) -> None:  # fmt: skip
     """Recompute the rows of a result that are not finite, in place, on the current stream.
 
@@ -63,9 +63,8 @@ def repair_rows(
         See `attend_tiles`.
     out, lse : contiguous CuPy array, `(B, H, n, E)` and `(B, H, n)`
         The result, in float32. `out` may also have the dtype of the inputs.
-    moving : two bool
-        Without spans, whether the left and the right edge of the visible keys move with the rows; see
-        `cqs.kernels.by_coverage.Shape`.
+    band : two int, optional
+        Without spans, row r sees only the columns from `r + band[0]` to `r + band[1]`.
     """
     (B, H, n, E), (_, G, s, D) = out.shape, k.shape
     at_once = min(-(-B * H * n // _BUSY_WARPS), _WARP)
@@ -73,7 +72,7 @@ def repair_rows(
     launch(
         *("attend_rows.cu", option, "attend_rows", -(-B * H * n // (at_once * _THREADS // _WARP)), _THREADS),
         *(q, *q.strides[:3], k, *k.strides[:3], v, *v.strides[:3]),
-        *(out, lse, spans, 1 if spans is None else len(spans), *moving),
+        *(out, lse, spans, 1 if spans is None else len(spans), *(band or (-n, s))),
         *(B, H, H // G, n, s, D, E, np.float32(scale), at_once),
     )
 

@@ -1,18 +1,18 @@
 """Cutting a region into parts whose masks have simple shapes, for a kernel that supports only those.
 
 The visible keys of a query are ranges between edges. From row to row, an edge of most masks stays where it is or moves
-by one key. Between two changes of that movement, the rows form a part of one of four shapes. What remains is small or
+by one key. Between two changes of that movement, the rows form a part between two diagonals. What remains is small or
 irregular, and goes to another kernel. All of this is integer arithmetic, and no part has a row that sees nothing.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from enum import Enum
 from itertools import accumulate, starmap
 from typing import NamedTuple
 
 import numpy as np
 
+from cqs.kernels.band_parts import FULL, Part, Shape, joined_bands
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.region import Region
 from cqs.masks import Coverage, Mask
@@ -22,50 +22,13 @@ from cqs.masks.spans import FEW_SPANS
 from cqs.masks.straight import meetings_of
 from cqs.types import Booleans, Integers
 
-__all__ = ["CoverageCut", "Part", "Rest", "Shape", "cut_by_coverage", "part_of"]
+__all__ = ["CoverageCut", "Rest", "cut_by_coverage", "part_of"]
 
 _MOST_GRAPHS = 32  # a graph is worthwhile for 1/32 of a rectangle's visible pairs
 _FEW, _LEAST_PAIRS = 8, 1 << 16  # with more than 8 groups of parts in a rectangle, each needs 2^16 visible pairs
 _MOST_CHANGES = 256  # jumps of edges; with more, parts must be large enough on average
 _LEAST_SQUARE = 1 << 15  # columns; computing a square of this size takes much longer than launching it
 _NOTHING = 1 << 60  # marks an edge that a row does not have; larger than any token number
-
-
-class Shape(Enum):
-    """Shape of the visible part of n rows and s columns.
-
-    The value says whether the left edge moves with the rows, and whether the right edge does. Row r sees the columns
-
-    ========= ================================
-    FULL      all
-    CAUSAL    up to r + s - n: bottom-right aligned, s >= n
-    LATER     from r on, s >= n
-    BAND      from r on, up to r + s - n
-    ========= ================================
-    """
-
-    FULL = (False, False)
-    CAUSAL = (False, True)
-    LATER = (True, False)
-    BAND = (True, True)
-
-    def visible(self, n_rows: int, n_columns: int) -> Booleans:
-        """Return this shape as a boolean mask, `(n_rows, n_columns)`."""
-        ahead = np.arange(n_columns) - np.arange(n_rows)[:, None]
-        is_left, is_right = self.value
-        return (ahead >= (0 if is_left else -n_rows)) & (ahead <= (n_columns - n_rows if is_right else n_columns))
-
-    def n_pairs(self, n_rows: int, n_columns: int) -> int:
-        """Return the number of visible pairs."""
-        return n_rows * n_columns - sum(self.value) * (n_rows * (n_rows - 1) // 2)
-
-
-class Part(NamedTuple):
-    """Rows and columns of a call whose visible pairs have a simple shape. The columns lie in one array."""
-
-    rows: range
-    columns: range
-    shape: Shape
 
 
 class Rest(NamedTuple):
@@ -108,7 +71,7 @@ class _Knots(NamedTuple):
 
 
 def cut_by_coverage(region: Region, sizes: Sequence[int], graph_pairs: float = 0) -> CoverageCut:
-    """Cut a region into parts of the four shapes and a rest.
+    """Cut a region into parts between diagonals and a rest.
 
     Parameters
     ----------
@@ -186,7 +149,7 @@ def _cut_rectangle(
     rows, (columns, tokens) = range(first, first + len(queries)), segment
     coverage = region.mask.classify(queries, tokens) if region.is_masked else Coverage.FULL
     if coverage is Coverage.FULL:
-        yield Part(rows, columns, Shape.FULL)
+        yield Part(rows, columns, FULL)
     elif coverage is Coverage.PARTIAL and not region.mask.has_edges:
         yield rows
     elif coverage is Coverage.PARTIAL:
@@ -199,7 +162,7 @@ def _cut_rectangle(
             yield rows
             return
         row, column = rows.start - queries.start, columns.start - tokens.start  # offsets from token numbers
-        for group, is_worth_it in _worth_it(list(_groups(knots, queries)), graph_pairs):
+        for group, is_worth_it in _worth_it(joined_bands(_groups(knots, queries)), graph_pairs):
             if is_worth_it:
                 yield from (Part(_moved(part.rows, row), _moved(part.columns, column), part.shape) for part in group)
             else:
@@ -246,7 +209,7 @@ def _groups(knots: _Knots, queries: range) -> Iterator[list[Part]]:
         stop, first_edges, last_edges = knots.run_from(row)
         rows = range(queries.start + row, queries.start + stop + 1)
         parts = [
-            Part(rows, range(start, end), Shape((bool(last_edges[k] > start), bool(end > first_edges[k + 1]))))
+            Part.to_corners(rows, range(start, end), last_edges[k] > start, end > first_edges[k + 1])
             for k in range(0, len(first_edges) - 1, 2)
             if (start := int(first_edges[k])) < (end := int(last_edges[k + 1])) < _NOTHING
         ]
@@ -295,19 +258,19 @@ def _joined_parts(parts: Sequence[Part], ends: set[int]) -> Iterator[Part]:
     by_rows: defaultdict[tuple[int, int], list[range]] = defaultdict(list)
     by_columns: defaultdict[tuple[int, int], list[range]] = defaultdict(list)
     for rows, columns, shape in parts:
-        if shape is Shape.FULL:
+        if shape == FULL:
             by_rows[rows.start, rows.stop].append(columns)
     for (start, stop), pieces in by_rows.items():
         for columns in _side_by_side(pieces, ends):
             by_columns[columns.start, columns.stop].append(range(start, stop))
     full = [
-        Part(piece, range(*columns), Shape.FULL)
+        Part(piece, range(*columns), FULL)
         for columns, runs in by_columns.items()
         for rows in merged(runs)
         for piece in _square_rows(rows, columns[1] - columns[0])
     ]
     yield from sorted(full, key=lambda part: (part.rows.start, part.columns.start))
-    yield from (part for part in parts if part.shape is not Shape.FULL)
+    yield from (part for part in parts if part.shape != FULL)
 
 
 def _square_rows(rows: range, n_columns: int) -> list[range]:

@@ -10,8 +10,9 @@ from cqs.backend.arrays import dtype_of, is_cupy, namespace_of
 from cqs.backend.threads import raise_if_stopped
 from cqs.cuda import repair_rows
 from cqs.kernels import blockwise, cudnn_graphs
+from cqs.kernels.band_parts import Part, Shape
 from cqs.kernels.blocks import in_chunks
-from cqs.kernels.by_coverage import Part, Shape, cut_by_coverage, part_of
+from cqs.kernels.by_coverage import cut_by_coverage, part_of
 from cqs.kernels.contract import Attend, KeyChunk, Request
 from cqs.kernels.region import Region
 from cqs.kernels.tensor_cores import flat, joined_chunks, readable, refusal_of_scale, side_by_side
@@ -159,7 +160,7 @@ def attend_shape(q: Array, k: Array, v: Array, *, scale: float, shape: Shape) ->
         return out.reshape(*q.shape[:-1], v.shape[-1]), lse.reshape(q.shape[:-1])
     q, k, v = readable(q), readable(k), readable(v)
     out, lse = cudnn_graphs.sdpa(q, k, v, scale=scale, shape=shape)
-    repair_rows(q, k, v, out, lse, scale=scale, moving=shape.value)
+    repair_rows(q, k, v, out, lse, scale=scale, band=shape.diagonals(q.shape[2], k.shape[2]))
     return out, lse
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from cqs.backend.cuda_libraries import import_cupy, load_libraries, missing_library
 from cqs.errors import BackendError
-from cqs.kernels.by_coverage import Shape
+from cqs.kernels.band_parts import FULL, Shape
 from cqs.kernels.tensor_cores import refusal_of_device
 from cqs.locks import new_lock
 from cqs.problem import dtype_name
@@ -220,17 +220,17 @@ def _mask_options(cudnn: Any, spec: Spec) -> dict[str, Any]:
     """Return cuDNN's options for a shape.
 
     With top-left alignment, row r sees column c if r - left_bound < c <= r + right_bound. With bottom-right alignment,
-    r is counted from s - n, and n must not exceed s. The two are the same for a square, where top-left is used because
-    cuDNN has supported it for longer.
+    r is counted from s - n, and n must not exceed s. That is used if it makes the right bound 0, as in causal
+    attention, but not for a square, where both are the same and cuDNN has supported top-left for longer.
     """
-    if spec.shape is Shape.FULL:
+    if spec.shape == FULL:
         return {}
-    n, s = spec.q.dims[2], spec.k.dims[2]
-    top_left, bottom_right = cudnn.diagonal_alignment.TOP_LEFT, cudnn.diagonal_alignment.BOTTOM_RIGHT
-    if spec.shape is Shape.LATER:
-        return {"diagonal_alignment": top_left, "diagonal_band_left_bound": 1}
-    options = {"diagonal_alignment": top_left if n == s else bottom_right, "diagonal_band_right_bound": 0}
-    return options | ({"diagonal_band_left_bound": s - n + 1} if spec.shape is Shape.BAND else {})
+    (first, last), n, s = spec.shape, spec.q.dims[2], spec.k.dims[2]
+    shift = s - n if last == s - n else 0
+    alignment = cudnn.diagonal_alignment.BOTTOM_RIGHT if shift else cudnn.diagonal_alignment.TOP_LEFT
+    left = {} if first is None else {"diagonal_band_left_bound": shift - first + 1}
+    right = {} if last is None else {"diagonal_band_right_bound": last - shift}
+    return {"diagonal_alignment": alignment} | left | right
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ queries reaches, and scores never leave its registers. It is compiled once for e
 """
 
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import pairwise, product
 from math import prod
 
@@ -26,6 +27,7 @@ from cqs.partial import Partial
 from cqs.problem import DTYPES, dtype_name
 from cqs.schedule.block_sizes import FUSED_BLOCK_BYTES, FUSED_PARTS, FUSED_SPANS
 from cqs.schedule.call_shape import may_scatter
+from cqs.schedule.plan_cache import is_cacheable
 from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array
@@ -37,6 +39,8 @@ _MOST_TOKENS = 1 << 30  # rows over all heads, and columns; the kernel counts th
 _BUSY_BLOCKS = 512  # of threads, that keep a large GPU busy; with fewer, keys are cut into parts
 _LEAST_KEYS = 2048  # of a part
 _LONGEST_SUM = 1 << 14  # keys of a part in float32; tiles are added one after the other, so more would lose digits
+
+_recent_spans = lru_cache(maxsize=4)(column_spans)  # for further layers; to find them may take longer than the kernel
 
 
 def refusal(request: Request) -> str | None:
@@ -138,7 +142,8 @@ def _attend_chunk(
     """Return output and log-sum-exp for one array of keys."""
     q, k, v = (readable(x, may_repeat=True) for x in (q, *chunk))
     cupy, rows, E = import_cupy(), q.shape[:-1], v.shape[-1]
-    spans = None if region.is_full else cupy.asarray(column_spans(region))
+    spans_of = _recent_spans if is_cacheable(region.mask) else column_spans
+    spans = None if region.is_full else cupy.asarray(spans_of(region))
     n_parts = n = min(_power_of_2(k.shape[-2] // _LEAST_KEYS), most_parts)
     outs, lses = cupy.empty((n_parts, *rows, E), np.float32), cupy.empty((n_parts, *rows), np.float32)
     attend_tiles(q, k, v, outs, lses, scale=scale, spans=spans, shape=shape)
