@@ -132,10 +132,14 @@ def test_decoding_and_padded_batches_build_no_graphs_unless_asked_to(cupy: Modul
     assert len(cudnn.graphs) == 3
 
 
-def test_long_calls_are_worth_a_graph_for_each_length(cupy: ModuleType, cudnn: ModuleType) -> None:  # noqa: F811
-    k = 2, 8, 100_000, 128
-    for q, mask in ((2, 32, 1, 128), None), (k, KeyLengths([100_000, 5])):
-        assert cqs.plan(q, k, k, dtype="float16", mask=mask, backend="cupy").setting.kernel == "cudnn"
+@pytest.mark.usefixtures("cupy", "cudnn")
+@pytest.mark.parametrize(
+    ("n_keys", "width", "kernel"), [(10**5, 256, "cudnn"), (10**5, 128, "fused"), (10**7, 128, "cudnn")]
+)
+def test_long_calls_are_worth_a_graph_for_each_length(n_keys: int, width: int, kernel: str) -> None:
+    k = 2, 8, n_keys, width
+    assert cqs.plan((2, 32, 1, width), k, k, dtype="float16", backend="cupy").setting.kernel == kernel
+    assert cqs.plan(k, k, k, dtype="float16", mask=KeyLengths([n_keys, 5]), backend="cupy").setting.kernel == "cudnn"
 
 
 @pytest.mark.parametrize("n_documents", [12, 50])

@@ -52,7 +52,7 @@ def test_devices_share_a_long_causal_mask_about_evenly(n_devices: int, H: int) -
 @pytest.mark.parametrize(("N", "most"), [(1 << 18, 1.15), (1 << 20, 1.05), (1 << 22, 1.02)])
 def test_copies_of_long_sequences_are_hidden(N: int, most: float, memory: int) -> None:
     plan = planned(1, N, memory=memory, is_causal=True)
-    computing = plan.problem.flops(plan.problem.n_pairs) / Rates.typical(plan.setting).flops
+    computing = plan.problem.flops(plan.problem.n_pairs) / Rates.typical(plan.setting, plan.problem.dtype).flops
     assert computing < plan.seconds() < most * computing
 
 

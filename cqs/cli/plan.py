@@ -16,7 +16,7 @@ from cqs.cli.summary import plan_json, plan_rows, summarize
 from cqs.cli.terminal import print_columns, print_json, print_table, print_text
 from cqs.cli.tokens_first import heads_first
 from cqs.errors import OptionError
-from cqs.schedule import Plan, Rates, Setting
+from cqs.schedule import Plan, Rates
 from cqs.sources import NOWHERE, ShapeInput
 from cqs.sources.tokens_first import TokensFirst
 from cqs.units import format_bytes, format_count, parse_bytes
@@ -73,7 +73,7 @@ def command(args: Arguments) -> int:
     choices = {"mask": mask_of(args), **scores_of(args, cqs.plan(q, k, v, workers=1).problem.n_heads)}
     plan_of = partial(cqs.plan, q, k, v, **_options(args), **choices)
     plan = plan_of(strategy=args.strategy)
-    by_strategy, rates, summary = alternatives(plan_of, plan), _rates(args, plan.setting), summarize(plan)
+    by_strategy, rates, summary = alternatives(plan_of, plan), _rates(args, plan), summarize(plan)
     if args.json:
         print_json(plan_json(plan, summary) | {"comparison": comparison_json(by_strategy, plan, rates)})
         return 0
@@ -114,9 +114,10 @@ def _options(args: Arguments) -> dict[str, Any]:
     return options | {"engine": engine_of(args), "return_lse": args.lse, "out": file if _is_run(args) else None}
 
 
-def _rates(args: Arguments, setting: Setting) -> Rates:
+def _rates(args: Arguments, plan: Plan) -> Rates:
+    setting = plan.setting
     threads = max(setting.threads, setting.in_flight)
-    rates = Rates.typical(setting)
+    rates = Rates.typical(setting, plan.problem.dtype)
     if args.measure:
         kernel = setting.kernel if setting.has_own_threads else "numpy"
         rates = measured_rates(threads, args.files[0] if args.files else None, kernel)

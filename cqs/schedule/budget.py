@@ -85,7 +85,7 @@ class Candidate(Projection):
 
     def seconds(self, flops: int) -> float:
         """Predict the run time on a typical machine, given the floating-point operations of the problem."""
-        rates, speed = Rates.typical(self.setting), self.speed
+        rates, speed = Rates.typical(self.setting, self.problem.dtype), self.speed
         if self._shares_numpy and (call := CallShape.of(self.problem, self.grain, self.sizes)).is_shared:
             speed *= self._efficiency(None if self.setting.is_spilled else call)
         return self._seconds(replace(rates, flops=rates.flops * speed), flops) + self._graph_seconds
@@ -109,7 +109,7 @@ class Candidate(Projection):
     def least_seconds(self, flops: int) -> float:
         """Return a lower bound of `seconds` for any number of workers: the time to compute the products."""
         of_threads = self._efficiency() if self._shares_numpy else 1
-        return flops / (Rates.typical(self.setting).flops * self.speed * of_threads)
+        return flops / (Rates.typical(self.setting, self.problem.dtype).flops * self.speed * of_threads)
 
     @property
     def n_tasks(self) -> int:

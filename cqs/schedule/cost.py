@@ -11,7 +11,8 @@ from cqs.schedule.traffic import TaskReads, Traffic
 __all__ = ["Rates", "Run", "decoding_seconds", "scattering_seconds"]
 
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
-_DEVICE_FLOPS = {"cudnn": 5e14, "fused": 1e14, "gemm": 3e13}  # FLOP/s on an H200; fused has 4e13 to 2.7e14, by dtype
+_DEVICE_FLOPS = {"cudnn": 5e14, "fused": 2.5e14, "gemm": 3e13}  # FLOP/s on an H200
+_FUSED_FLOAT32_FLOPS = 4e13
 _OTHER_DEVICE_FLOPS, _DEVICE_BYTES = 5e12, 1e10  # FLOP/s of other kernels; bytes/s between host and device
 _TASK_SECONDS = 2e-4  # overhead of each task
 _CALL_SECONDS = 1e-4  # overhead of each kernel call, if other work goes on meanwhile
@@ -46,18 +47,19 @@ class Rates:
     merged: float = _HOST_MERGING
 
     @classmethod
-    def typical(cls, setting: Setting) -> Rates:
+    def typical(cls, setting: Setting, dtype: str = "float32") -> Rates:
         """Return the rates of a common machine: 50 GFLOP/s per thread, and 1.5 GB/s from disk or 10 GB/s from memory.
 
-        For a GPU, they are those of a recent data-centre GPU: 500 TFLOP/s with cuDNN and 30 TFLOP/s in float32. Copies
+        For a GPU, they are those of an H200: 30 to 500 TFLOP/s, by the kernel and the `dtype` of the inputs. Copies
         to it run at 10 GB/s, and arrays that are on it are read at 1 TB/s.
         """
+        is_split = (setting.kernel, dtype) == ("fused", "float32")
+        flops = _FUSED_FLOAT32_FLOPS if is_split else _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)
         if setting.devices:
-            flops = _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)
             merged = _DEVICE_MERGING if setting.sums_on_device else _HOST_MERGING
             return cls(flops * len(setting.devices), _DEVICE_BYTES, merged)
         if setting.is_for_gpu:  # the arrays are on the GPU
-            return cls(_DEVICE_FLOPS[setting.kernel], _DEVICE_MERGING, _DEVICE_MERGING)
+            return cls(flops, _DEVICE_MERGING, _DEVICE_MERGING)
         return cls(50e9 * setting.n_cpus, 1.5e9 if setting.is_staged else 10e9)
 
 

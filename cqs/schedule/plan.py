@@ -162,7 +162,8 @@ class Plan(Projection):
 
     def seconds(self, rates: Rates | None = None) -> float:
         """Predict the run time on a machine with these rates, by default those of a typical machine."""
-        return self._seconds(rates or Rates.typical(self.setting), self.problem.flops(self.problem.n_pairs))
+        p = self.problem
+        return self._seconds(rates or Rates.typical(self.setting, p.dtype), p.flops(p.n_pairs))
 
     def _n_heads(self, task: Task) -> int:
         return self.problem.n_batch_heads if task.heads is None else prod(task.heads.shape)
