@@ -18,13 +18,15 @@ Expect that of the longest sequences in host memory, where the budgets begin to 
 `--parts host --seconds 900` and another `--out`.
 
 From 4096 tokens on, sequence lengths of the resident part are divisible by every W. Otherwise cuDNN would need a graph
-for each group size and for each sum of sizes, and building these graphs would take most of the time.
+for each group size and for each sum of sizes, and building these graphs would take most of the time. Even so, W > 1
+is only measured at 4k, 16k and 128k tokens.
 """
 
 import argparse
 import gc
 import json
 import math
+import random
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -48,6 +50,7 @@ WORKERS = (1, 7, 31, 133)
 BUDGETS = (2, 8, 32)  # GiB
 PARTS = ("resident", "host", "float")
 _EVEN = 4123  # tokens; the least common multiple of 7, 31 and 133
+_ONE_WORKER = (2 * _EVEN, 8 * _EVEN, 16 * _EVEN)  # tokens at which no other W is measured
 _TYPICAL_FLOPS, _LONG, _CONTESTANTS = 3e14, 20, 6  # to estimate durations: FLOP/s, seconds of a long run, contestants
 _MOST_DRAWN = 1 << 24  # random numbers; longer arrays repeat them
 _NO_TORCH = "torch with CUDA is not installed"
@@ -109,7 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--shortest", type=int, default=4096)
     parser.add_argument("--longest", type=int, default=4 << 20)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--seconds", type=float, default=450)
     parser.add_argument("--out", type=Path, default=Path(__file__).parent / "results" / "gpu.json")
     options = parser.parse_args(arguments)
@@ -176,8 +179,8 @@ def measure(case: Case, rounds: int) -> list[dict[str, Any]]:
         seconds = run(name)
         if seconds > _LONG:
             times[name] = [seconds]
-    for _ in range(rounds):
-        for name in contestants:
+    for seed in range(rounds):
+        for name in random.Random(seed).sample(list(contestants), len(contestants)):  # a GPU that was busy is slower
             if name not in errors and sum(times.get(name, ())) < 1:
                 seconds = run(name)
                 if name not in errors:
@@ -251,7 +254,7 @@ def on_device(case: Case) -> Iterator[tuple[str, Contestant]]:
     """Yield contestants for arrays on the device; torch and cqs use the same memory."""
     cupy = import_cupy()
     q, k, v = (cupy.asarray(case.numbers(seed)) for seed in range(3))
-    for W in WORKERS:
+    for W in WORKERS[:1] if case.n_tokens in _ONE_WORKER else WORKERS:
         yield f"cqs W={W}", Contestant(lambda W=W: cqs.attention(q, k, v, workers=W, is_causal=case.is_causal))
     if case.dtype != "float64":
         other = "gemm" if case.dtype == "float32" else "fused"  # the next after the default
