@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import cuda_emulation  # noqa: F401
 import fake_cudnn
@@ -122,7 +123,8 @@ def check(cupy: Any, case: Case) -> None:  # noqa: F811
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_result_is_exact(cupy: ModuleType, cudnn: ModuleType, name: str) -> None:  # noqa: F811
-    check(cupy, CASES[name])
+    with mock.patch("cqs.kernels.cudnn._GRAPH_FLOPS", 0):  # or short documents would not be worth their graphs
+        check(cupy, CASES[name])
     sees_something = name not in ("causal, nobody sees", "dense", "heads", "predicate")
     assert bool(cudnn.graphs) == sees_something
 

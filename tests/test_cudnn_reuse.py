@@ -13,7 +13,7 @@ from cqs.kernels import KeyChunk, Region, cudnn_graphs, tensor_cores
 from cqs.kernels.band_parts import FULL
 from cqs.kernels.by_coverage import cut_by_coverage
 from cqs.kernels.cudnn import attend
-from cqs.masks import Causal, Documents, KeyLengths, Mask, SlidingWindow
+from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, SlidingWindow
 from cqs.testing import assert_exact
 
 
@@ -142,7 +142,13 @@ def test_long_calls_are_worth_a_graph_for_each_length(n_keys: int, width: int, k
     assert cqs.plan(k, k, k, dtype="float16", mask=KeyLengths([n_keys, 5]), backend="cupy").setting.kernel == "cudnn"
 
 
-@pytest.mark.parametrize("n_documents", [12, 50])
+@pytest.mark.usefixtures("cupy", "cudnn")
+def test_less_work_is_worth_a_graph_if_the_fused_kernel_refuses_the_mask() -> None:
+    k, mask = (2, 8, 102_400, 128), Blocks(np.arange(800)[None] != 5, 128)
+    assert cqs.plan((2, 32, 1, 128), k, k, dtype="float16", mask=mask, backend="cupy").setting.kernel == "cudnn"
+
+
+@pytest.mark.parametrize("n_documents", [4, 12, 50])
 def test_unequal_documents_get_graphs_by_their_work_and_not_by_their_share(n_documents: int) -> None:
     lengths = list(range(1000 - n_documents, 1000))
     n = sum(lengths)

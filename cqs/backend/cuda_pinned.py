@@ -96,7 +96,8 @@ class Ring:
         parts = [part for piece in pieces for part in _cut(piece, min(-(-n_bytes // n_threads), _PINNED_BYTES))]
 
         def of_part(part: Piece, _: object) -> None:
-            with self._cupy.cuda.Device(self._device), self._taken() as buffer:
+            self._cupy.cuda.runtime.setDevice(self._device)  # to switch back would create a context on GPU 0
+            with self._taken() as buffer:
                 copy(buffer, *part)
 
         with compute_threads(uses_blas=False) as pool:

@@ -26,6 +26,7 @@ __all__ = ["CoverageCut", "Rest", "cut_by_coverage", "part_of"]
 
 _MOST_GRAPHS = 32  # a graph is worthwhile for 1/32 of a rectangle's visible pairs
 _FEW, _LEAST_PAIRS = 8, 1 << 16  # with more than 8 groups of parts in a rectangle, each needs 2^16 visible pairs
+_FEW_LENGTHS = 2  # of documents; with more, the next batch will have others, so each must be worth a graph by itself
 _MOST_CHANGES = 256  # jumps of edges; with more, parts must be large enough on average
 _LEAST_SQUARE = 1 << 15  # columns; computing a square of this size takes much longer than launching it
 _NOTHING = 1 << 60  # marks an edge that a row does not have; larger than any token number
@@ -162,7 +163,8 @@ def _cut_rectangle(
             yield rows
             return
         row, column = rows.start - queries.start, columns.start - tokens.start  # offsets from token numbers
-        for group, is_worth_it in _worth_it(joined_bands(_groups(knots, queries)), graph_pairs):
+        groups = joined_bands(_groups(knots, queries))
+        for group, is_worth_it in _worth_it(groups, graph_pairs, _FEW if has_few else _FEW_LENGTHS):
             if is_worth_it:
                 yield from (Part(_moved(part.rows, row), _moved(part.columns, column), part.shape) for part in group)
             else:
@@ -233,7 +235,7 @@ def _edges(starts: Integers, stops: Integers, is_seen: Booleans) -> Integers:
     return np.sort(edges, axis=1)
 
 
-def _worth_it(groups: list[list[Part]], graph_pairs: float) -> Iterator[tuple[list[Part], bool]]:
+def _worth_it(groups: list[list[Part]], graph_pairs: float, few_kinds: int) -> Iterator[tuple[list[Part], bool]]:
     """Yield each group of parts, and whether it is worth its own kernel calls and graphs."""
 
     def kinds(group: list[Part]) -> tuple[tuple[int, int, Shape], ...]:
@@ -244,7 +246,7 @@ def _worth_it(groups: list[list[Part]], graph_pairs: float) -> Iterator[tuple[li
     for group, n_pairs in zip(groups, pairs, strict=True):
         of_kind[kinds(group)] += n_pairs
     is_few = len(groups) <= _FEW
-    least = graph_pairs if graph_pairs and len(of_kind) > _FEW else sum(pairs) / _MOST_GRAPHS
+    least = graph_pairs if graph_pairs and len(of_kind) > few_kinds else sum(pairs) / _MOST_GRAPHS
     for group, n_pairs in zip(groups, pairs, strict=True):
         yield group, of_kind[kinds(group)] >= least and (is_few or n_pairs >= _LEAST_PAIRS)
 

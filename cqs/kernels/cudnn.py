@@ -8,14 +8,15 @@ from math import prod
 from cqs.backend import CudaDevice
 from cqs.backend.arrays import dtype_of, is_cupy, namespace_of
 from cqs.backend.threads import raise_if_stopped
-from cqs.cuda import repair_rows, tile_shape
-from cqs.kernels import blockwise, cudnn_graphs
+from cqs.cuda import repair_rows
+from cqs.kernels import blockwise, cudnn_graphs, fused
 from cqs.kernels.band_parts import Part, Shape
 from cqs.kernels.blocks import in_chunks
 from cqs.kernels.by_coverage import cut_by_coverage, part_of
 from cqs.kernels.contract import Attend, KeyChunk, Request
 from cqs.kernels.region import Region
 from cqs.kernels.tensor_cores import flat, joined_chunks, readable, refusal_of_scale, side_by_side
+from cqs.masks import Mask
 from cqs.masks.runs import merged
 from cqs.partial import Partial, merge_into
 from cqs.problem import dtype_name
@@ -62,15 +63,15 @@ def drawback(request: Request) -> str | None:
     p = request.problem
     n_calls = prod(p.mask.lead)
     n_rows, width = p.n_heads // p.n_kv_heads * p.n_queries, p.width + p.value_width
-    least_flops = n_calls * _worth(_CALL_FLOPS, p.dtype, max(p.width, p.value_width))
+    least_flops = n_calls * _worth(_CALL_FLOPS, p.dtype, (p.width, p.value_width), p.mask)
     is_short = effort(prod(p.batch) * p.n_kv_heads, n_rows, p.n_keys, width) <= least_flops
     lengths_vary = n_calls > 1 or p.n_queries <= _FEW_QUERIES < p.n_keys
     return "would build a graph for each length" if is_short and lengths_vary else None
 
 
-def _worth(flops: int, dtype: str, width: int) -> int:
+def _worth(flops: int, dtype: str, widths: tuple[int, int], mask: Mask) -> int:
     """Return the work on which cuDNN saves as much time as on `flops` of the gemm kernel."""
-    return flops if tile_shape(dtype, width) is None else _OF_FUSED * flops
+    return flops if fused.refusal_of_inputs(dtype, widths, mask) else _OF_FUSED * flops
 
 
 def attend(
@@ -131,7 +132,8 @@ def attend(
         is_bundled = len(region.queries) > 1  # then the number of rows varies between calls, see `side_by_side`
         q = side_by_side(xp, [q]) if is_bundled else q
         total = _Total.of(xp, q, E)
-        graph_pairs = _worth(_GRAPH_FLOPS, dtype_name(q), max(D, E)) / max(2 * prod(batch) * H * (D + E), 1)
+        graph_flops = _worth(_GRAPH_FLOPS, dtype_name(q), (D, E), region.mask)
+        graph_pairs = graph_flops / max(2 * prod(batch) * H * (D + E), 1)
         cut_of = _recent_cut if is_cacheable(region.mask) else cut_by_coverage
         cut = cut_of(region, tuple(chunk.k.shape[-2] for chunk in chunks), graph_pairs)
         for part in cut.parts if total.out.size else ():

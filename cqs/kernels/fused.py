@@ -32,7 +32,7 @@ from cqs.schedule.settings import BLOCK_BYTES
 from cqs.schedule.task import even_cuts
 from cqs.types import Array
 
-__all__ = ["attend", "refusal"]
+__all__ = ["attend", "refusal", "refusal_of_inputs"]
 
 _MOST_SCATTERED = 2  # spans of a query; a block passes over all keys between the n-th spans of its queries
 _MOST_TOKENS = 1 << 30  # rows over all heads, and columns; the kernel counts them in 32 bits
@@ -57,6 +57,12 @@ def refusal(request: Request) -> str | None:
 def _unsupported(
     dtype: str, widths: tuple[int, int], scale: float, mask: Mask, devices: Sequence[int | None]
 ) -> str | None:
+    capability = min(int(import_cupy().cuda.Device(number).compute_capability) for number in devices)
+    return refusal_of_inputs(dtype, widths, mask) or refusal_of_scale(scale) or refusal_of_device(capability)
+
+
+def refusal_of_inputs(dtype: str, widths: tuple[int, int], mask: Mask) -> str | None:
+    """Return why this kernel cannot take a dtype, widths of keys and of values, or a mask; None if it can."""
     if tile_shape(dtype, 1) is None:
         return f"takes float16, bfloat16 and float32, not {dtype}"
     step = ALIGNED // DTYPES[dtype].itemsize
@@ -64,8 +70,7 @@ def _unsupported(
         return f"takes head widths to 128 in multiples of {step}, not {widths[0]} and {widths[1]}"
     if not (mask.hides_nothing or 0 < mask.most_spans <= (_MOST_SCATTERED if may_scatter(mask) else FUSED_SPANS)):
         return "takes masks that give a query few spans of keys"
-    capability = min(int(import_cupy().cuda.Device(number).compute_capability) for number in devices)
-    return refusal_of_scale(scale) or refusal_of_device(capability)
+    return None
 
 
 def attend(
