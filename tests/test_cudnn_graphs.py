@@ -110,7 +110,7 @@ SPECS = {
         for shape in SHAPES
         for D, E in ((8, 8), (32, 32), (64, 64), (72, 40), (64, 128), (128, 64), (192, 128), (8, 256), (256, 256))
     },
-    "two queries": spec("band", 2, 5),
+    **{f"two queries, {shape}": spec(shape, 2, 5) for shape in ("full", "causal", "later", "band")},
     "one query": spec(n=1),
     "one query, one key": spec(n=1, s=1),
     "fewer keys": spec(s=3),

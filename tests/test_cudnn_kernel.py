@@ -116,15 +116,15 @@ def computed(cupy: Any, case: Case, q: Any, k: Any, v: Any, **options: Any) -> t
 
 def check(cupy: Any, case: Case) -> None:  # noqa: F811
     q, k, v = case.arrays()
-    out, lse = computed(cupy, case, *(cupy.asarray(x) for x in (q, k, v)))
+    with mock.patch("cqs.kernels.cudnn._GRAPH_FLOPS", 0):  # or short documents would not be worth their graphs
+        out, lse = computed(cupy, case, *(cupy.asarray(x) for x in (q, k, v)))
     mask = case.mask.bind(case.batch, case.heads[0], case.queries, case.keys)
     assert_exact(out.astype(q.dtype), q, k, v, scale=case.widths[0] ** -0.5, mask=mask, lse=lse)
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_result_is_exact(cupy: ModuleType, cudnn: ModuleType, name: str) -> None:  # noqa: F811
-    with mock.patch("cqs.kernels.cudnn._GRAPH_FLOPS", 0):  # or short documents would not be worth their graphs
-        check(cupy, CASES[name])
+    check(cupy, CASES[name])
     sees_something = name not in ("causal, nobody sees", "dense", "heads", "predicate")
     assert bool(cudnn.graphs) == sees_something
 

@@ -90,7 +90,7 @@ def test_stream_cqsa_is_compared_under_the_same_budget(script: ModuleType, monke
     monkeypatch.setattr(script, "give_back_memory", lambda: None)
     monkeypatch.setattr(script, "BUDGETS", (0.01, 0.05, 0.1))
     rows = script.measure(script.Case("host", 2, 32, 64, "float16", True), 1)
-    assert sorted(budgets) == ["0.01GiB"] * 2 + ["0.1GiB"] * 2
+    assert budgets == ["0.01GiB", "0.1GiB", "0.1GiB", "0.01GiB"]  # the warm-up, and a round that is shuffled
     seconds = {row["name"]: row["seconds"] for row in rows}
     found = [target["got"] for target in script.targets(rows) if "stream-cqsa" in target["what"]]
     assert found == [seconds[f"stream-cqsa {gib} GiB"] / seconds[f"cqs {gib} GiB"] for gib in (0.01, 0.1)]
