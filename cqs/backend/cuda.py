@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -66,7 +66,8 @@ class CudaDevice:
     @property
     def name(self) -> str:
         """Index and model of the GPU."""
-        return f"cuda:{self.index} {_model(self.index)}"
+        properties = import_cupy().cuda.runtime.getDeviceProperties(self.index)
+        return f"cuda:{self.index} {properties['name'].decode()}"
 
     @property
     def xp(self) -> Namespace:
@@ -98,12 +99,6 @@ class CudaDevice:
                     yield session
                 finally:
                     session.close()
-
-
-@cache
-def _model(index: int) -> str:
-    """Return the model of a GPU. CUDA reads all its properties for that, which is slow."""
-    return str(import_cupy().cuda.runtime.getDeviceProperties(index)["name"].decode())
 
 
 def free_bytes_beside(array: Array) -> int:
