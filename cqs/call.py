@@ -16,13 +16,14 @@ from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_g
 from cqs.backend.choosing import where_computed
 from cqs.backend.cuda import arrays_device
 from cqs.backend.dlpack import borrowed, stream_of
+from cqs.backend.row_parts import COPYING_THREADS
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError
 from cqs.functions.signatures import takes
 from cqs.jobs import Job, ResumingEngine, chosen_tasks
 from cqs.labelled_axes import check_labelled_axes
-from cqs.machine import total_memory
+from cqs.machine import available_cpus, total_memory
 from cqs.masks import Mask
 from cqs.placing import Place, choose_place, planned
 from cqs.problem import AttentionProblem
@@ -131,9 +132,9 @@ def prepare_call(
         with nullcontext() if score_mod is None else where_computed(backend, devices, like) as computed:
             scores = Scores.of(problem, like, softcap, bias, score_mod, of_tensors, computed)
         logits = None if sink_logits is None else checked_sink_logits(sink_logits, problem, like=like)
-        target = open_output(out, problem, source)
-        _refuse_overlaps(out, target, problem, bias)
         on_gpu = backend == "cupy" or devices is not None
+        target = open_output(out, problem, source, threads=available_cpus(COPYING_THREADS) if on_gpu else 1)
+        _refuse_overlaps(out, target, problem, bias)
         options = with_swept(_options(target, scores, logits, return_lse, job), problem, bias)
 
         def decide(begun: Job | None) -> tuple[Place, Plan]:

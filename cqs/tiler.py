@@ -8,13 +8,11 @@ import numpy as np
 from array_api_compat import is_array_api_obj
 
 from cqs.backend.arrays import dtype_of, is_cupy, is_numpy, is_of_jax, namespace_of, plain_arithmetic
-from cqs.backend.row_parts import COPYING_THREADS, by_rows
 from cqs.checks import check_listener
 from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, TileError
 from cqs.events import BytesWritten, Emit, ResultMerged
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
-from cqs.machine import available_cpus
 from cqs.partial import LogSum, Partial, RowRuns, merge_weights, two_sum
 from cqs.problem import DTYPES, bytes_of, dtype_name
 from cqs.schedule import HeadBlock, Plan, Strip, Task
@@ -235,27 +233,20 @@ class Tiler:
             for kept, numbers in zip(self._log_sums, (partial.lse, partial.rest), strict=True):
                 if kept is not None and numbers is not None:
                     kept[place] = numbers
-            if not self._write_in_place(lead, rows, partial.out):
+            if not self._round_into_output(lead, rows, partial.out):
                 self._output.write(lead, rows.start, rows.stop, partial.out)
         if self._emit is not None:
             n_rows = len(rows) * prod(self._leading(heads))
             n_bytes = n_rows * self._plan.problem.value_width * _itemsize(self._output)
             self._emit(BytesWritten(task=task.index, start=start, n_bytes=n_bytes, spilled_bytes=spilled))
 
-    def _write_in_place(self, lead: HeadIndex, rows: range, out: Array) -> bool:
-        """Write rows to a NumPy array faster than its `Output` would. Return False if they are yet to be written.
-
-        The kernel rounds them to fewer bits. Those of a device are copied by several threads, since it may be waiting.
-        """
-        if not (isinstance(self._output, ArrayOutput) and isinstance(array := self._output.array, np.ndarray)):
+    def _round_into_output(self, lead: HeadIndex, rows: range, out: Array) -> bool:
+        """Let the kernel round rows into a NumPy array of fewer bits. Return False if they are yet to be written."""
+        array = self._output.array if isinstance(self._output, ArrayOutput) else None
+        if not isinstance(array, np.ndarray) or array.dtype == out.dtype:
             return False
         part = array[(*((...,) if lead is None else lead), slice(rows.start, rows.stop), slice(None))]
-        if array.dtype != out.dtype:
-            return KERNELS[self._plan.setting.kernel].round_into(part, out)
-        if not self._plan.setting.devices or (self._output.is_new and part.size == array.size):  # `out` may replace it
-            return False
-        by_rows(np.copyto, part, out, threads=available_cpus(COPYING_THREADS))
-        return True
+        return KERNELS[self._plan.setting.kernel].round_into(part, out)
 
     def _leading(self, heads: HeadBlock | None) -> tuple[int, ...]:
         return self._plan.problem.lse_shape[:-1] if heads is None else heads.shape

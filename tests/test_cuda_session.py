@@ -121,7 +121,7 @@ def many_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cuda_pinned, "_PINNED_BYTES", 256)
     monkeypatch.setattr(cuda_pinned, "_LEAST_BYTES", 16)
     monkeypatch.setattr("cqs.backend.row_parts._LEAST_NUMBERS", 4)
-    for module in "cqs.backend.cuda_pinned", "cqs.tiler":
+    for module in "cqs.backend.cuda_pinned", "cqs.call":
         monkeypatch.setattr(f"{module}.available_cpus", lambda wanted: wanted)
 
 
@@ -159,8 +159,18 @@ def test_pieces_are_copied_at_the_same_time(machine: Machine, monkeypatch: pytes
 
 @pytest.mark.usefixtures("many_threads")
 @pytest.mark.parametrize("devices", [[0], [1, 2]], ids=str)
-def test_threads_write_results_to_a_strided_output(machine: Machine, devices: list[int]) -> None:
+def test_threads_write_results_to_a_strided_output(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, devices: list[int]
+) -> None:
     q, k, v = np.random.default_rng(0).standard_normal((3, 2, 4, 90, 16), np.float32)
     out, options = np.zeros((2, 90, 4, 16), np.float32).swapaxes(1, 2), {"workers": 3, "strategy": "tiles"}
+    copy, shapes = np.copyto, list[tuple[int, ...]]()
+
+    def noted(target: np.ndarray, source: np.ndarray) -> None:
+        shapes.extend([target.shape] * np.shares_memory(target, out))
+        copy(target, source)
+
+    monkeypatch.setattr(np, "copyto", noted)
     cqs.attention(q, k, v, out=out, backend="cupy", devices=devices, kernel="gemm", **options)
     assert_exact(out, q, k, v)
+    assert {shape[:2] for shape in shapes} == {(1, 1)}, "each of eight threads has a head"

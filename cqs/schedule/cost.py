@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from math import prod
 
 from cqs.masks import Mask
+from cqs.problem import DTYPES
 from cqs.schedule.call_shape import SHARED_FLOPS, CallShape
 from cqs.schedule.settings import Setting
 from cqs.schedule.traffic import TaskReads, Traffic
@@ -11,9 +12,10 @@ from cqs.schedule.traffic import TaskReads, Traffic
 __all__ = ["Rates", "Run", "decoding_seconds", "scattering_seconds"]
 
 _HOST_MERGING, _DEVICE_MERGING = 4e9, 1e12  # bytes/s of merged results; the latter also of inputs on a GPU
-_DEVICE_FLOPS = {"cudnn": 5e14, "fused": 2.5e14, "gemm": 3e13}  # FLOP/s on an H200
-_FUSED_FLOAT32_FLOPS = 4e13  # FLOP/s
-_OTHER_DEVICE_FLOPS, _DEVICE_BYTES = 5e12, 1e10  # FLOP/s of other kernels; bytes/s between host and device
+# FLOP/s on an H200, for 16-bit inputs and for wider ones
+_DEVICE_FLOPS = {"cudnn": (5e14, 5e14), "fused": (2.5e14, 4e13), "gemm": (3e13, 3e13)}
+_OTHER_DEVICE_FLOPS = 5e12, 5e12
+_DEVICE_BYTES = 1e10  # bytes/s between host and device
 _TASK_SECONDS = 2e-4  # overhead of each task
 _CALL_SECONDS = 1e-4  # overhead of each kernel call, if other work goes on meanwhile
 _LONE_CALL_SECONDS = 6e-4  # the same on a CPU that runs one call at a time
@@ -53,8 +55,7 @@ class Rates:
         For a GPU, they are those of an H200: 30 to 500 TFLOP/s, by the kernel and the `dtype` of the inputs. Copies
         to it run at 10 GB/s, and arrays that are on it are read at 1 TB/s.
         """
-        is_slower = (setting.kernel, dtype) == ("fused", "float32")
-        flops = _FUSED_FLOAT32_FLOPS if is_slower else _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)
+        flops = _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)[DTYPES[dtype].itemsize > 2]
         if setting.devices:
             merged = _DEVICE_MERGING if setting.sums_on_device else _HOST_MERGING
             return cls(flops * len(setting.devices), _DEVICE_BYTES, merged)

@@ -7,6 +7,7 @@ import numpy as np
 
 from cqs.backend.allocation import empty
 from cqs.backend.arrays import can_replace, dtype_of, is_of_jax, is_on_gpu, is_writeable, namespace_of
+from cqs.backend.row_parts import by_rows
 from cqs.backend.views import may_overlap, overlaps_itself
 from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
@@ -84,10 +85,13 @@ class ArrayOutput:
         Array to write to.
     is_new : bool
         Whether no other code refers to the array. Then a block with all rows may replace it, which saves a copy.
+    threads : int
+        Most threads that copy rows to a NumPy array of their dtype.
     """
 
     array: Array
     is_new: bool = False
+    threads: int = 1
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -108,8 +112,12 @@ class ArrayOutput:
             self.array = rows
             return
         heads = (...,) if lead is None else lead
+        place = (*heads, slice(start, stop), slice(None))
+        if self.threads > 1 and isinstance(self.array, np.ndarray) and rows.dtype == self.array.dtype:
+            by_rows(np.copyto, self.array[place], rows, threads=self.threads)
+            return
         if rows.dtype == self.array.dtype or is_on_gpu(self.array):
-            self.array[(*heads, slice(start, stop), slice(None))] = rows
+            self.array[place] = rows
             return
         xp = namespace_of(rows=rows)
         for first, last in steps(start, stop, prod(rows.shape[:-2]) * rows.shape[-1]):

@@ -181,8 +181,10 @@ class Target:
     view: Array | None = field(default=None, compare=False, repr=False)
 
 
-def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Target:
+def open_output(out: Any, problem: AttentionProblem, source: InputSource, threads: int = 1) -> Target:
     """Check an `out` argument: None, an array, a path, an array on disk, or an `Output`. Nothing is written yet.
+
+    `threads` are those of an `ArrayOutput`.
 
     Raises
     ------
@@ -195,7 +197,9 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
     if isinstance(out, TokensFirst):
         return _by_tokens(out.path, problem)
     if out is None:
-        return Target("new", problem.dtype, lambda: ArrayOutput(allocate_out(problem, like), is_new=True))
+        return Target(
+            "new", problem.dtype, lambda: ArrayOutput(allocate_out(problem, like), is_new=True, threads=threads)
+        )
     if isinstance(out, (str, os.PathLike)):
         return _file(out, problem, source)
     if isinstance(out, Output):
@@ -214,7 +218,7 @@ def open_output(out: Any, problem: AttentionProblem, source: InputSource) -> Tar
     check_out(out, problem, **in_memory(_by_name(source)))
     namespace_of(q=like, out=out)
     refuse_shared(out, _by_name(source))
-    return Target("given", dtype_name(out), lambda: ArrayOutput(out), view=out)
+    return Target("given", dtype_name(out), lambda: ArrayOutput(out, threads=threads), view=out)
 
 
 def _written(output: Output, problem: AttentionProblem, source: InputSource, begin: Callable[[], Output]) -> Target:
