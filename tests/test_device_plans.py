@@ -110,3 +110,10 @@ def test_rows_that_are_changed_in_the_machine_come_as_they_are(halves: list[np.n
 def test_a_ring_on_a_device_is_not_told_to_leave_out_what_was_not_given() -> None:
     with pytest.raises(OptionError, match="devices always have one, so take 'cqs' or 'tiles'"):
         cqs.plan(*[(2, 100, 8)] * 3, strategy="ring", workers=3, devices=[HostDevice()])
+
+
+def test_the_rate_of_a_gpu_depends_on_a_dtype_that_is_checked() -> None:
+    setting = cqs.schedule.Setting(kernel="fused")
+    assert [Rates.typical(setting, dtype).flops for dtype in ("bfloat16", "float32")] == [2.5e14, 4e13]
+    with pytest.raises(cqs.errors.DTypeError, match=r"`dtype` must be one of .*, got 'int8'"):
+        Rates.typical(setting, "int8")

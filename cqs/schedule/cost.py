@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from math import prod
 
+from cqs.errors import DTypeError
 from cqs.masks import Mask
 from cqs.problem import DTYPES
 from cqs.schedule.call_shape import SHARED_FLOPS, CallShape
@@ -54,8 +55,16 @@ class Rates:
 
         For a GPU, they are those of an H200: 30 to 500 TFLOP/s, by the kernel and the `dtype` of the inputs. Copies
         to it run at 10 GB/s, and arrays that are on it are read at 1 TB/s.
+
+        Raises
+        ------
+        DTypeError
+            If `dtype` is not the name of one that inputs may have.
         """
-        flops = _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)[DTYPES[dtype].itemsize > 2]
+        if dtype not in DTYPES:
+            raise DTypeError.of("dtype", f"be one of {', '.join(DTYPES)}", repr(dtype), "give `plan.problem.dtype`")
+        narrow, wide = _DEVICE_FLOPS.get(setting.kernel, _OTHER_DEVICE_FLOPS)
+        flops = narrow if DTYPES[dtype].itemsize == 2 else wide
         if setting.devices:
             merged = _DEVICE_MERGING if setting.sums_on_device else _HOST_MERGING
             return cls(flops * len(setting.devices), _DEVICE_BYTES, merged)
