@@ -15,8 +15,8 @@ from cqs.backend import Device
 from cqs.backend.arrays import is_of_jax, is_tensor, refuse_gradients, without_gradients
 from cqs.backend.choosing import where_computed
 from cqs.backend.cuda import arrays_device
+from cqs.backend.device import COPYING_THREADS
 from cqs.backend.dlpack import borrowed, stream_of
-from cqs.backend.row_parts import COPYING_THREADS
 from cqs.checks import check_inputs, check_names, check_places, true_or_false
 from cqs.engines import Engine, LocalEngine, as_engine
 from cqs.errors import BudgetError, OptionError

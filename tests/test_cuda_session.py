@@ -12,7 +12,7 @@ from fake_cupy import Machine
 import cqs
 from cqs.backend import CudaDevice, cuda_pinned, padded_bytes
 from cqs.backend.cuda import arrays_device
-from cqs.backend.row_parts import COPYING_THREADS
+from cqs.backend.device import COPYING_THREADS
 from cqs.testing import assert_exact
 
 

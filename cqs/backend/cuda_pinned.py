@@ -13,8 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from cqs.backend.device import HostArray, row_parts
-from cqs.backend.row_parts import COPYING_THREADS
+from cqs.backend.device import COPYING_THREADS, HostArray, row_parts
 from cqs.backend.threads import compute_threads
 from cqs.locks import new_lock
 from cqs.machine import available_cpus

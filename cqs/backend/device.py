@@ -15,10 +15,12 @@ from cqs.events import Event
 from cqs.types import Array, Namespace
 
 __all__ = [
-    "ALIGNED_BYTES", "Device", "Download", "HostArray", "Session", "Slot", "TimedSession", "padded_bytes", "row_parts",
+    "ALIGNED_BYTES", "COPYING_THREADS", "Device", "Download", "HostArray", "Session", "Slot", "TimedSession",
+    "padded_bytes", "row_parts",
 ]  # fmt: skip
 
 ALIGNED_BYTES = 256  # alignment of arrays in a slot
+COPYING_THREADS = 8  # of the host, for the inputs and results of a device
 
 HostArray = npt.NDArray[Any]
 

@@ -10,9 +10,8 @@ from cqs.backend.threads import compute_threads
 from cqs.schedule.stacks import Stack, stack_cuts
 from cqs.types import Array
 
-__all__ = ["COPYING_THREADS", "by_rows"]
+__all__ = ["by_rows"]
 
-COPYING_THREADS = 8  # for the inputs and results of a GPU
 _LEAST_NUMBERS = 1 << 20  # for a thread, which takes several times as long as waking it
 
 
