@@ -13,7 +13,7 @@ from cqs.kernels import KERNELS, KeyChunk, Region, cudnn_graphs, tensor_cores
 from cqs.kernels.band_parts import FULL
 from cqs.kernels.by_coverage import cut_by_coverage
 from cqs.kernels.cudnn import attend
-from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, SlidingWindow
+from cqs.masks import Blocks, Causal, Documents, KeyLengths, Mask, Ranges, SlidingWindow
 from cqs.schedule.call_shape import CallShape
 from cqs.schedule.scratch import scratch_bytes
 from cqs.testing import assert_exact
@@ -181,22 +181,26 @@ def test_the_fused_kernel_gets_the_rest_and_finds_its_spans_once(
 
 
 @pytest.mark.usefixtures("cudnn")
-@pytest.mark.parametrize("block_bytes", [1 << 20, 1 << 10])
+@pytest.mark.parametrize(("T", "S", "block_bytes"), [(600, 600, 1 << 20), (600, 600, 1 << 10), (600, 80, 1 << 14)])
 def test_plans_count_the_memory_of_a_rest_that_is_fused(
     fake_gpu: Machine,  # noqa: F811
     cupy: ModuleType,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
+    T: int,
+    S: int,
     block_bytes: int,
 ) -> None:
+    """With few keys in chunks that stay apart, the second result of `fused` exceeds all that cuDNN's parts take."""
     monkeypatch.setattr("cqs.schedule.scratch._CUDNN_WORKSPACE", 0)  # which would cover all of so short a call
-    n, mask = 600, Documents([3, 4, 2, 5, 6] * 30)
-    q, k, v = (cupy.asarray(np.ones((1, 8, n, 256), np.float16))[..., ::2] for _ in range(3))
-    chunks = [KeyChunk(k[..., cut, :], v[..., cut, :]) for cut in (slice(250), slice(250, None))]
+    starts = 7 * np.arange(T) % (S - 5)
+    region = Region.whole(T, S, Ranges(starts, starts + 5))
+    q, k, v = (cupy.asarray(np.ones((1, 8, n, 256), np.float16))[..., ::2] for n in (T, S, S))
+    chunks = [KeyChunk(k[..., cut, :], v[..., cut, :]) for cut in (slice(S // 2), slice(S // 2, None))]
     fake_gpu.reset_peaks()
     before = fake_gpu.peak_bytes()
-    part = KERNELS["cudnn"].attend(q, chunks, scale=0.25, region=Region.whole(n, n, mask), block_bytes=block_bytes)
+    part = KERNELS["cudnn"].attend(q, chunks, scale=0.25, region=region, block_bytes=block_bytes)
     held = fake_gpu.peak_bytes() - before - part.out.nbytes - part.lse.nbytes
-    call = CallShape(1, 8, 1, n, n, 128, 128, 4, True, True, n_chunks=2, input_itemsize=2, is_strided=True)
+    call = CallShape(1, 8, 1, T, S, 128, 128, 4, True, True, n_chunks=2, input_itemsize=2, is_strided=True)
     assert fake_gpu.n_launched["attend_tiles"]
     assert held <= scratch_bytes("cudnn", call, block_bytes)
 
