@@ -180,25 +180,31 @@ def test_the_fused_kernel_gets_the_rest_and_finds_its_spans_once(
         monkeypatch.setattr("cqs.kernels.column_spans._as_columns", None)
 
 
+SHORT_DOCUMENTS = Documents([3, 4, 2, 5, 6] * 30)
+JUMPS = 7 * np.arange(600) % 75  # at every row, so that all rows are one rest
+
+
 @pytest.mark.usefixtures("cudnn")
-@pytest.mark.parametrize(("T", "S", "block_bytes"), [(600, 600, 1 << 20), (600, 600, 1 << 10), (600, 80, 1 << 14)])
+@pytest.mark.parametrize(
+    ("mask", "S", "block_bytes"),
+    [(SHORT_DOCUMENTS, 600, 1 << 20), (SHORT_DOCUMENTS, 600, 1 << 10), (Ranges(JUMPS, JUMPS + 5), 80, 1 << 14)],
+)
 def test_plans_count_the_memory_of_a_rest_that_is_fused(
     fake_gpu: Machine,  # noqa: F811
     cupy: ModuleType,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
-    T: int,
+    mask: Mask,
     S: int,
     block_bytes: int,
 ) -> None:
     """With few keys in chunks that stay apart, the second result of `fused` exceeds all that cuDNN's parts take."""
     monkeypatch.setattr("cqs.schedule.scratch._CUDNN_WORKSPACE", 0)  # which would cover all of so short a call
-    starts = 7 * np.arange(T) % (S - 5)
-    region = Region.whole(T, S, Ranges(starts, starts + 5))
+    T, first = 600, S * 5 // 12
     q, k, v = (cupy.asarray(np.ones((1, 8, n, 256), np.float16))[..., ::2] for n in (T, S, S))
-    chunks = [KeyChunk(k[..., cut, :], v[..., cut, :]) for cut in (slice(S // 2), slice(S // 2, None))]
+    chunks = [KeyChunk(k[..., cut, :], v[..., cut, :]) for cut in (slice(first), slice(first, None))]
     fake_gpu.reset_peaks()
     before = fake_gpu.peak_bytes()
-    part = KERNELS["cudnn"].attend(q, chunks, scale=0.25, region=region, block_bytes=block_bytes)
+    part = KERNELS["cudnn"].attend(q, chunks, scale=0.25, region=Region.whole(T, S, mask), block_bytes=block_bytes)
     held = fake_gpu.peak_bytes() - before - part.out.nbytes - part.lse.nbytes
     call = CallShape(1, 8, 1, T, S, 128, 128, 4, True, True, n_chunks=2, input_itemsize=2, is_strided=True)
     assert fake_gpu.n_launched["attend_tiles"]
