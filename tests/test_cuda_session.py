@@ -120,7 +120,7 @@ def many_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let all copying threads share even short arrays, on any machine."""
     monkeypatch.setattr(cuda_pinned, "_PINNED_BYTES", 256)
     monkeypatch.setattr(cuda_pinned, "_LEAST_BYTES", 16)
-    monkeypatch.setattr("cqs.backend.row_parts._LEAST_NUMBERS", 4)
+    monkeypatch.setattr("cqs.backend.row_passes._LEAST_NUMBERS", 4)
     for module in "cqs.backend.cuda_pinned", "cqs.call":
         monkeypatch.setattr(f"{module}.available_cpus", lambda wanted: wanted)
 

@@ -40,7 +40,7 @@ def test_rows_that_threads_share_keep_their_bits(heads: tuple[int, ...], dtype: 
     dout, *qkv = np.random.default_rng(0).standard_normal((4, *heads, 70, 24)).astype(dtype)
     arrays = dout, *qkv, *cqs.attention(*qkv, return_lse=True)
     expected = cqs.attention_backward(*arrays, workers=workers, engine=LocalEngine(1))
-    with patch("cqs.backend.row_parts._LEAST_NUMBERS", 1), patch("cqs.backward.deltas._LEAST_NUMBERS", 1):
+    with patch("cqs.backend.row_passes._LEAST_NUMBERS", 1), patch("cqs.backward.deltas._LEAST_NUMBERS", 1):
         np.testing.assert_array_equal(cqs.attention_backward(*arrays, workers=workers, engine=LocalEngine(7)), expected)
 
 

@@ -7,7 +7,7 @@ import numpy as np
 
 from cqs.backend.allocation import zeros
 from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, plain_arithmetic
-from cqs.backend.row_parts import by_rows
+from cqs.backend.row_passes import by_rows
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import BOTH, Gradients, GradientsWithBias, Wanted
 from cqs.backward.worker import GradientResult

@@ -3,7 +3,7 @@
 import numpy as np
 
 from cqs.backend.arrays import row_dots
-from cqs.backend.row_parts import by_rows
+from cqs.backend.row_passes import by_rows
 from cqs.kernels.numba.modules import compiled
 from cqs.kernels.numba.tables import KINDS, places
 from cqs.problem import dtype_name

@@ -7,7 +7,7 @@ import numpy as np
 
 from cqs.backend.allocation import empty
 from cqs.backend.arrays import can_replace, dtype_of, is_of_jax, is_on_gpu, is_writeable, namespace_of
-from cqs.backend.row_parts import by_rows
+from cqs.backend.row_passes import by_rows
 from cqs.backend.views import may_overlap, overlaps_itself
 from cqs.broadcasting import unexpanded
 from cqs.errors import OptionError
