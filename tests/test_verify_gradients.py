@@ -276,6 +276,17 @@ def test_centred_inputs_and_gradients_that_are_zero_get_no_warning(n_keys: int, 
     assert verify_gradients(**both_passes(q, k[:, :n_keys], v[:, :n_keys]))
 
 
+@pytest.mark.parametrize(("n_keys", "mask"), [(1, None), (500, SlidingWindow(0, 0))])
+def test_single_keys_get_no_warning_if_the_output_is_not_exactly_their_value(n_keys: int, mask: Any) -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 500, 64), dtype=np.float32)
+    arrays = both_passes(q, k[:, :n_keys], v[:, :n_keys], mask=mask)
+    out = arrays["out"]
+    out[:, ::7] = np.nextafter(out[:, ::7], np.float32(0))  # as from a kernel that computes weight * value / weight
+    found = verify_gradients(**arrays, mask=mask)
+    assert found, found
+    assert (found.dq.passes_zeros, found.dk.passes_zeros, found.dv.passes_zeros) == (None, None, False)
+
+
 def test_remedies_for_a_wide_output_and_a_finite_log_sum_exp_without_keys() -> None:
     q, k, v = np.random.default_rng(0).standard_normal((3, 1, 20, 8), dtype=np.float32)
     arrays = both_passes(q, k, v, mask=(mask := Causal(-3)))

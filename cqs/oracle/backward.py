@@ -19,6 +19,7 @@ from cqs.types import Floats, Integers
 __all__ = ["BackwardFormula", "Evaluated", "judge_gradients"]
 
 _NOISE = 1e-13  # share of its terms below which a gradient is 0 but for rounding in float64, as with a single key
+_WHOLE_WEIGHT = 0.999  # a weight of 1, computed from a log-sum-exp in float32 of up to 8192
 
 
 class _Evaluation(NamedTuple):
@@ -221,6 +222,14 @@ class BackwardFormula:
         of_queries = levels_of(np.add(*self._shift_and_logarithm(scores)))
         of_keys = np.broadcast_to(of_queries, scores.shape).max((-3, -2), initial=0, where=scores != -np.inf)
         return [of_queries, of_keys, of_keys, *[None] * (self.bias_shape is not None)]
+
+    def has_single_keys(self) -> bool:
+        """Return whether each query gives all its weight to any key that it sees here, so that dq and dk get nothing.
+
+        The formula cannot tell: it returns the rounding errors of a given output instead of 0.
+        """
+        weights = self._softmax(_Evaluation(self.q.astype(self._dtype), 1.0, self.scale)).weights
+        return self.dlse is None and bool((weights > _WHOLE_WEIGHT).all(where=self.visible))
 
     @property
     def _dtype(self) -> np.dtype[Any]:

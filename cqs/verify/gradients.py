@@ -262,7 +262,7 @@ class _BackwardPass:
     ) -> list[Judgement]:
         """Add up the terms of some of (dq, dk, dv) over blocks of pairs, and compare them with the `given` rows."""
         p, scores, n = self.forward.problem, self.forward.scores, n_evaluations(n, given[0])
-        sums, levels = list[Evaluated](), np.zeros(len(given[0]), np.int64)
+        sums, levels, has_single_keys = list[Evaluated](), np.zeros(len(given[0]), np.int64), True
         for queries, keys in pairs:
             visible = p.mask.at(queries.head).visible(queries.numbers[:, None], keys.numbers)
             if sums and not visible.any():
@@ -276,7 +276,9 @@ class _BackwardPass:
             sums = list(map(add, sums, terms, strict=True)) if sums else terms
             of_pairs = levels_of(queries.lse[0]) * np.broadcast_to(visible, (len(queries.numbers), len(keys.numbers)))
             levels = np.maximum(levels, of_pairs.max(axis=1 if wanted.start == 0 else 0, initial=0))
-        return [due.judged_with_zeros(x, levels) for due, x in zip(sums, given, strict=True)]
+            has_single_keys = has_single_keys and formula.has_single_keys()
+        dq_or_dk, *dv = (due.judged_with_zeros(x, levels) for due, x in zip(sums, given, strict=True))
+        return [replace(dq_or_dk, passes_zeros=None) if has_single_keys else dq_or_dk, *dv]
 
 
 def _finite(name: str, x: Floats) -> Floats:
