@@ -151,7 +151,7 @@ def test_combinations_are_exact_in_every_kernel(mask: Any, kernel: str, workers:
     n = len(seen := written_out(mask))
     of_keys = Dense(np.arange(n)[None] % 5 != 1)
     other = data.draw(st.sampled_from([NoMask(), Causal(), ~SlidingWindow(1), of_keys]))
-    pairs = other.bind((), 1, n, n).block(range(n), range(n))
+    pairs = other.bind((), 1, n, n).at((0,)).block(range(n), range(n))
     mask, seen = (mask & other, seen & pairs) if data.draw(st.booleans()) else (mask | ~other, seen | ~pairs)
     assert_both_passes(mask, seen, kernel, workers=workers)
 
