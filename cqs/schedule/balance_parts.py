@@ -66,7 +66,8 @@ def even_parts(
     `cqs.schedule.balance_flow.shared` finds how much of a tile each holder should get, or that no balanced assignment
     exists. Shared tiles are cut where shares end, and into up to 32 equal parts. Moves and swaps of
     parts then even out the rest. If that fails, every tile is cut, provided that this makes at most 10,000 parts. This
-    takes O(W^2) counts, or as many as there are parts, if these are more.
+    takes O(W^2) counts, or as many as there are parts, if these are more. The search is a heuristic: where
+    1.05 is barely possible, it can miss that.
     """
     n_workers, even = quorums.modulus, even_load(weights)
     least, best = largest_load(owners, weights), Assignment(groups, owners, {})
