@@ -276,13 +276,20 @@ def test_centred_inputs_and_gradients_that_are_zero_get_no_warning(n_keys: int, 
     assert verify_gradients(**both_passes(q, k[:, :n_keys], v[:, :n_keys]))
 
 
-@pytest.mark.parametrize(("n_keys", "mask"), [(1, None), (500, SlidingWindow(0, 0))])
-def test_single_keys_get_no_warning_if_the_output_is_not_exactly_their_value(n_keys: int, mask: Any) -> None:
+@pytest.mark.parametrize(
+    ("n_keys", "options"),
+    [
+        (1, {}),
+        (500, {"mask": SlidingWindow(0, 0)}),
+        *((500, {"bias": np.where(np.eye(500), 0, np.float32(hidden))}) for hidden in (-np.inf, -1e9)),
+    ],
+)
+def test_single_keys_get_no_warning_if_the_output_is_not_exactly_their_value(n_keys: int, options: Any) -> None:
     q, k, v = np.random.default_rng(0).standard_normal((3, 1, 500, 64), dtype=np.float32)
-    arrays = both_passes(q, k[:, :n_keys], v[:, :n_keys], mask=mask)
+    arrays = both_passes(q, k[:, :n_keys], v[:, :n_keys], **options)
     out = arrays["out"]
     out[:, ::7] = np.nextafter(out[:, ::7], np.float32(0))  # as from a kernel that computes weight * value / weight
-    found = verify_gradients(**arrays, mask=mask)
+    found = verify_gradients(**arrays, **options)
     assert found, found
     assert (found.dq.passes_zeros, found.dk.passes_zeros, found.dv.passes_zeros) == (None, None, False)
 

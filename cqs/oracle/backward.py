@@ -224,12 +224,12 @@ class BackwardFormula:
         return [of_queries, of_keys, of_keys, *[None] * (self.bias_shape is not None)]
 
     def has_single_keys(self) -> bool:
-        """Return whether each query gives all its weight to any key that it sees here, so that dq and dk get nothing.
+        """Return whether each key here has all of a query's weight or none of it, so that dq and dk get nothing.
 
         The formula cannot tell: it returns the rounding errors of a given output instead of 0.
         """
         weights = self._softmax(_Evaluation(self.q.astype(self._dtype), 1.0, self.scale)).weights
-        return self.dlse is None and bool((weights > _WHOLE_WEIGHT).all(where=self.visible))
+        return self.dlse is None and bool(((weights > _WHOLE_WEIGHT) | (weights == 0)).all())
 
     @property
     def _dtype(self) -> np.dtype[Any]:
