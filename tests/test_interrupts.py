@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import threading
 import time
 import warnings
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from systems import needs_unix
 import cqs
 from cqs.backend import threads as pools
 from cqs.functions.trials import ignoring_warnings
+from cqs.kernels.numba.modules import _uninterrupted
 
 SCRIPT = """
 import signal, sys, threading
@@ -117,6 +119,21 @@ def test_an_interrupt_at_any_moment_leaves_nothing_changed(name: str, functions:
     with ThreadPoolExecutor(1) as pool:  # so that a failure leaves the state of this thread alone
         attempt = partial(pool.submit, is_interrupted, CALLS[name], functions)
         assert next(n for n in count() if not attempt(n, kind).result()) > 2
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError])
+def test_an_interrupt_at_any_moment_leaves_no_thread_that_loads_code(kind: type[BaseException]) -> None:
+    places = "_uninterrupted", "_started", "Pool.submit", "Pool.shutdown", "Pool.dismiss", "Thread.start", "Thread.join"
+    before, load = set(threading.enumerate()), Mock(side_effect=partial(time.sleep, 0.005))
+
+    def attempt(n_chances: int) -> bool:
+        was_interrupted = is_interrupted(partial(_uninterrupted, load), places, n_chances, kind)
+        left, n_loads = set(threading.enumerate()) - before, load.call_count
+        time.sleep(0.005)  # for a thread that is about to start
+        assert (left, load.call_count) == (set(), n_loads), n_chances
+        return was_interrupted
+
+    assert next(n for n in count() if not attempt(n)) > 2
 
 
 def test_an_interrupted_check_of_gradients_leaves_nothing_changed() -> None:

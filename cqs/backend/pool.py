@@ -18,6 +18,7 @@ from cqs.locks import new_lock
 __all__ = ["Pool"]
 
 _NAME = "cqs-compute"
+_LONGEST_START = 1.0  # seconds that an interrupt waits for a thread, which may never start
 
 Work = Callable[[], object]
 
@@ -120,9 +121,15 @@ def _started(thread: threading.Thread) -> bool:
         finally:
             tried.release()
 
-    with suppress(RuntimeError):
+    try:
         _thread.start_new_thread(start, ())
         tried.acquire()
+    except RuntimeError:
+        pass
+    except BaseException:  # such as Ctrl-C; `shutdown` can wait only for a thread that has started
+        if not thread.is_alive():
+            tried.acquire(timeout=_LONGEST_START)
+        raise
     return thread.ident is not None
 
 
