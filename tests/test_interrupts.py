@@ -21,8 +21,10 @@ from systems import needs_unix
 
 import cqs
 from cqs.backend import threads as pools
+from cqs.backend.pool import map_in_threads
 from cqs.functions.trials import ignoring_warnings
 from cqs.kernels.numba.modules import _uninterrupted
+from cqs.sources.lazy_arrays import _requested
 
 SCRIPT = """
 import signal, sys, threading
@@ -122,18 +124,31 @@ def test_an_interrupt_at_any_moment_leaves_nothing_changed(name: str, functions:
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError])
-def test_an_interrupt_at_any_moment_leaves_no_thread_that_loads_code(kind: type[BaseException]) -> None:
-    places = "_uninterrupted", "_started", "Pool.submit", "Pool.shutdown", "Pool.dismiss", "Thread.start", "Thread.join"
-    before, load = set(threading.enumerate()), Mock(side_effect=partial(time.sleep, 0.005))
+@pytest.mark.parametrize("what", ["code", "metadata"])
+def test_an_interrupt_at_any_moment_leaves_no_thread_that_loads(what: str, kind: type[BaseException]) -> None:
+    places = "map_in_threads", "_started", "Pool.submit", "Pool.shutdown", "Pool.dismiss", "Thread.start", "Thread.join"
+    before, load = set(threading.enumerate()), Mock(side_effect=lambda *_: time.sleep(0.002))
+    call = partial(_uninterrupted, load) if what == "code" else partial(_requested, load, range(2))
 
     def attempt(n_chances: int) -> bool:
-        was_interrupted = is_interrupted(partial(_uninterrupted, load), places, n_chances, kind)
+        was_interrupted = is_interrupted(call, places, n_chances, kind)
         left, n_loads = set(threading.enumerate()) - before, load.call_count
-        time.sleep(0.005)  # for a thread that is about to start
+        time.sleep(0.002)  # for a thread that is about to start
         assert (left, load.call_count) == (set(), n_loads), n_chances
         return was_interrupted
 
     assert next(n for n in count() if not attempt(n)) > 2
+
+
+@pytest.mark.parametrize("can_start", [True, False])
+def test_a_map_keeps_the_order_and_ends_at_an_error(can_start: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cqs.backend.pool._is_exiting", not can_start)
+    assert map_in_threads(str, range(50), 4) == [str(n) for n in range(50)]
+    assert (map_in_threads(lambda _: threading.get_ident(), [0]) != [threading.get_ident()]) == can_start
+    function = Mock(side_effect=[0, IndexError("of the function"), 2])
+    with pytest.raises(IndexError, match="of the function"):
+        map_in_threads(function, range(3))
+    assert function.call_count == 2
 
 
 def test_an_interrupted_check_of_gradients_leaves_nothing_changed() -> None:

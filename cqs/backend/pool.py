@@ -9,13 +9,13 @@ import _thread
 import os
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from cqs.locks import new_lock
 
-__all__ = ["Pool"]
+__all__ = ["Pool", "map_in_threads"]
 
 _NAME = "cqs-compute"
 _LONGEST_START = 1.0  # seconds that an interrupt waits for a thread, which may never start
@@ -102,6 +102,43 @@ class Pool:
         with self._lock:
             self._are_busy[n] = bool(self._waiting)
             return self._waiting.popleft() if self._waiting else None
+
+
+def map_in_threads[Item, Result](
+    function: Callable[[Item], Result], items: Sequence[Item], n_threads: int = 1
+) -> list[Result]:
+    """Return the function's result for each item, computed in new threads; in this one only if none can be started.
+
+    After an error or Ctrl-C, no further item is begun, and it is raised when the threads have ended. Of several errors,
+    that of the first item is raised. A second Ctrl-C does not wait.
+    """
+    waiting, results, errors = deque(range(len(items))), dict[int, Result](), dict[int, BaseException]()
+
+    def work() -> None:
+        with suppress(IndexError):  # no item is left
+            while True:
+                n = waiting.popleft()
+                try:
+                    results[n] = function(items[n])
+                except BaseException as error:
+                    errors[n] = error
+                    waiting.clear()
+
+    pool = Pool()
+    pool.size = n_threads
+    try:
+        with suppress(RuntimeError):  # Python starts no threads in a browser, or while it shuts down
+            for _ in items[:n_threads]:
+                pool.submit(work)
+        pool.shutdown()
+    except BaseException:
+        waiting.clear()
+        pool.shutdown()
+        raise
+    work()
+    if errors:
+        raise errors[min(errors)]
+    return [results[n] for n in range(len(items))]
 
 
 def _held_lock() -> threading.Lock:

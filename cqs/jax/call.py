@@ -1,7 +1,6 @@
 """Attention as a callback of JAX, with its own gradients."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache, lru_cache, partial
 from typing import Any, Never
 
@@ -11,6 +10,7 @@ import numpy.typing as npt
 import cqs.api
 from cqs.backend.arrays import is_of_jax
 from cqs.backend.meshes import axes_of, outside_of_tracing, sharded_like, varying, varying_alike
+from cqs.backend.pool import map_in_threads
 from cqs.backward import attention_backward
 from cqs.backward.sink_logits import counts_as_complete, sink_logits_backward
 from cqs.broadcasting import unexpanded
@@ -176,12 +176,18 @@ def _refuse_waiting(rule: Any, arrays: Sequence[Array]) -> None:
     meshes = jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in arrays)
     if all(mesh.size <= 1 for mesh in meshes):
         return
-    for predicate in (x for x in changeable(rule) if isinstance(x, Predicate)):
-        with ThreadPoolExecutor(1) as thread:  # which has no current mesh, like that of a callback
-            call = thread.submit(predicate.function, 0, 0, np.zeros((1, 1), int), np.zeros(1, int))
-        if call.exception() is None and is_of_jax(seen := call.result()) and len(seen.devices()) > 1:
-            got, remedy = "one that uses an array on a mesh", "convert its tables by `np.asarray`"
-            raise OptionError.of("mask", "be a function that computes on one device", got, remedy)
+    predicates = [x for x in changeable(rule) if isinstance(x, Predicate)]
+    if any(map_in_threads(_computes_on_a_mesh, predicates)):  # a new thread has no current mesh, as in a callback
+        got, remedy = "one that uses an array on a mesh", "convert its tables by `np.asarray`"
+        raise OptionError.of("mask", "be a function that computes on one device", got, remedy)
+
+
+def _computes_on_a_mesh(predicate: Predicate) -> bool:
+    try:
+        seen = predicate.function(0, 0, np.zeros((1, 1), int), np.zeros(1, int))
+    except Exception:  # the call itself reports that
+        return False
+    return is_of_jax(seen) and len(seen.devices()) > 1
 
 
 def _needed(name: str, x: npt.NDArray[Any]) -> npt.NDArray[Any]:

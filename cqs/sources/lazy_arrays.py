@@ -4,7 +4,6 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from itertools import compress
@@ -12,6 +11,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from cqs.backend.pool import map_in_threads
 from cqs.errors import OptionError, SourceError
 from cqs.sources.files import changed_error
 from cqs.sources.zarr_stores import (
@@ -143,5 +143,4 @@ class Stores:
 
 def _requested(request: Callable[[Any], Any], arrays: Sequence[Any]) -> list[Any]:
     """Make a request for each array, several at a time: there may be hundreds, on another machine."""
-    with ThreadPoolExecutor(_AT_ONCE) as threads:
-        return [*threads.map(request, arrays)]
+    return map_in_threads(request, arrays, _AT_ONCE)

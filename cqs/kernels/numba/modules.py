@@ -6,14 +6,13 @@ import os
 import threading
 import warnings
 from collections.abc import Callable
-from concurrent.futures import Future
-from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
+from operator import call
 from types import FunctionType, ModuleType
 
-from cqs.backend.pool import Pool
+from cqs.backend.pool import map_in_threads
 from cqs.locks import awaited_by_forks
 
 __all__ = ["MODULES", "compile_all", "compiled", "missing", "numba_remedy", "unusable"]
@@ -153,23 +152,7 @@ def _uninterrupted[Loaded](load: Callable[[], Loaded]) -> Loaded:
     """
     if threading.current_thread() is not threading.main_thread():
         return load()
-    pool, outcome = Pool(), Future[Loaded]()
-    pool.size = 1
-
-    def run() -> None:
-        try:
-            outcome.set_result(load())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    try:
-        with suppress(RuntimeError):  # Python starts no threads while it shuts down
-            pool.submit(run)
-        pool.shutdown()
-    except BaseException:
-        pool.shutdown()
-        raise
-    return outcome.result() if outcome.done() else load()
+    return map_in_threads(call, [load])[0]
 
 
 @cache  # warn once, not for each module
