@@ -151,6 +151,20 @@ def test_a_map_keeps_the_order_and_ends_at_an_error(can_start: bool, monkeypatch
     assert function.call_count == 2
 
 
+def test_a_map_raises_the_error_of_the_first_item_even_if_it_comes_last() -> None:
+    second_fails = threading.Event()
+
+    def fail(n: int) -> None:
+        if n == 0:
+            assert second_fails.wait(10)
+            time.sleep(0.01)
+        second_fails.set()
+        raise ValueError(f"item {n}")
+
+    with pytest.raises(ValueError, match="item 0"):
+        map_in_threads(fail, range(2), 2)
+
+
 def test_an_interrupted_check_of_gradients_leaves_nothing_changed() -> None:
     check = partial(cqs.verify.verify_gradients, (X, X, X), X, X, X, X, X, X[..., 0])
     with ThreadPoolExecutor(1) as pool:  # only its first moments: it has hundreds
