@@ -111,6 +111,8 @@ def map_in_threads[Item, Result](
 
     After an error or Ctrl-C, no further item is begun, and it is raised when the threads have ended. Of several errors,
     that of the first item is raised. A second Ctrl-C does not wait.
+
+    Ctrl-C can deadlock `ThreadPoolExecutor.map`, and in `Threads.share` the calling thread takes items, too.
     """
     waiting, results, errors = deque(range(len(items))), dict[int, Result](), dict[int, BaseException]()
 
