@@ -1,10 +1,12 @@
 """Run the CUDA sources on the CPU, if g++ is installed; see `cuda_on_cpu.hpp`."""
 
 import ctypes
+import os
 import re
 import shutil
 import subprocess
 from functools import cache
+from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -14,32 +16,37 @@ import numpy as np
 from cqs.cuda import cuda_source
 
 HAS_COMPILER = shutil.which("g++") is not None
+_FLAGS = ["-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", "-fno-strict-aliasing"]
+_FLAGS += ["-fsanitize=alignment", "-fsanitize-undefined-trap-on-error"]  # misaligned loads fail, as on a GPU
 
 
 @cache
 def library(file: str, option: str) -> ctypes.CDLL:
     """Compile a source as C++, with a function `launch_NAME` for each kernel."""
-    emulated = Path(__file__).with_name("instructions_on_cpu.hpp")
-    source = cuda_source(file).replace(cuda_source("instructions.cuh"), f'#include "{emulated}"')
+    source = cuda_source(file).replace(cuda_source("instructions.cuh"), _header("instructions_on_cpu.hpp"))
     names = re.findall(r'extern "C" __global__ void (?:__launch_bounds__\(.*?\) )?(\w+)', source)
     launchers = [
         f'extern "C" void launch_{name}(int grid, int threads, void** arguments, char* shared)'
         f" {{ on_cpu::shared_bytes = shared; on_cpu::launch({name}, grid, threads, arguments); }}"
         for name in names
     ]
-    header = Path(__file__).with_name("cuda_on_cpu.hpp")
-    text = "\n".join([f'#include "{header}"', source, *launchers])
-    command = ["g++", "-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", "kernel.cpp", "-o", "it.so"]
-    command += [
-        *option.split(),
-        "-fno-strict-aliasing",
-        "-fsanitize=alignment",
-        "-fsanitize-undefined-trap-on-error",
-    ]  # as on a GPU
-    with TemporaryDirectory(prefix="cqs-cuda-") as folder:  # a library that is loaded no longer needs its file
-        (Path(folder) / "kernel.cpp").write_text(text, encoding="utf-8")
-        subprocess.run(command, cwd=folder, check=True)
-        return ctypes.CDLL(str(Path(folder) / "it.so"))
+    return _compiled("\n".join([_header("cuda_on_cpu.hpp"), source, *launchers]), [*_FLAGS, *option.split()])
+
+
+def _header(name: str) -> str:
+    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+
+
+def _compiled(text: str, flags: list[str]) -> ctypes.CDLL:
+    """Compile and load a library. Processes share it if `CQS_TEST_LIBRARIES` names a directory."""
+    shared = os.environ.get("CQS_TEST_LIBRARIES")
+    with TemporaryDirectory(prefix="cqs-cuda-", dir=shared) as folder:  # a loaded library no longer needs its file
+        path = Path(shared or folder, sha256(repr((text, flags)).encode()).hexdigest() + ".so")
+        if not path.exists():
+            Path(folder, "kernel.cpp").write_text(text, encoding="utf-8")
+            subprocess.run(["g++", *flags, "kernel.cpp", "-o", "kernel.so"], cwd=folder, check=True)
+            Path(folder, "kernel.so").replace(path)  # others never see a part of it
+        return ctypes.CDLL(str(path))
 
 
 def launch(
