@@ -84,6 +84,14 @@ MISSED = [
     (52, [67] * 41 + [13], False),
 ]
 
+# Documents that need shares close to 1.05 times the mean. Shares of exactly 1.05 exceed it once they are whole keys.
+TIGHT = [
+    (10, [407, 753, 102, 288], True),
+    (17, [15, 2, 312, 244, 38, 192, 124, 51, 76], False),
+    (23, [15, 101, 124, 129, 262, 86, 170, 277, 117, 191], True),
+    (30, [596, 33, 65, 124, 160, 284, 596, 33, 29], False),
+]
+
 
 def packed(lengths: list[int], causal: bool) -> Mask:
     return Documents(lengths) & Causal() if causal else Documents(lengths)
@@ -117,6 +125,11 @@ def assert_even_where_reachable(W: int, n: int, mask: Mask, weights: np.ndarray)
 @pytest.mark.parametrize(("W", "lengths", "causal"), HARD + [case[:3] for case in LEAST + REACHED] + UNDECIDED + MISSED)
 @pytest.mark.lengthy_in_part
 def test_documents_that_whole_tiles_hardly_even_out_are_evened_out(W: int, lengths: list[int], causal: bool) -> None:
+    assert is_even(W, sum(lengths), packed(lengths, causal))
+
+
+@pytest.mark.parametrize(("W", "lengths", "causal"), TIGHT)
+def test_shares_leave_room_for_rounding_to_whole_keys(W: int, lengths: list[int], causal: bool) -> None:
     assert is_even(W, sum(lengths), packed(lengths, causal))
 
 
@@ -164,18 +177,18 @@ def test_windows_of_any_width_are_within_five_percent_where_a_search_is(
 @pytest.mark.lengthy
 @given(
     W=st.integers(2, 40),
-    size=st.integers(64, 160),
+    size=st.integers(2, 160),
     lengths=st.lists(st.integers(1, 600), min_size=1, max_size=40),
     causal=st.booleans(),
 )
-def test_groups_of_64_tokens_and_more_are_within_five_percent_where_any_parts_of_tiles_are_well_within(
+def test_loads_are_within_five_percent_where_any_parts_of_tiles_leave_room_for_one_key(
     W: int, size: int, lengths: list[int], causal: bool
 ) -> None:
     ends = np.minimum(np.cumsum(np.resize(lengths, W * size)), W * size)
     lengths = [length for length in np.diff([0, *ends.tolist()]).tolist() if length]
     n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
     largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
-    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(0.995 * limit))
+    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(limit) - size)
 
 
 @pytest.mark.parametrize("causal", [False, True])

@@ -22,6 +22,7 @@ _Matrix = npt.NDArray[np.integer[Any]]
 
 _MOST_PARTS = 32  # parts of a tile
 _CUTS_AT_ONCE = 2048  # positions at which a mask is counted together, to find where a share ends
+_HALVINGS = 5  # of the room that shares leave below 1.05 times the mean, for rounding them to whole keys
 _MOST_UNITS = 10_000  # parts if all tiles are cut; with more, the search takes seconds
 
 
@@ -64,15 +65,17 @@ def even_parts(
     Notes
     -----
     `cqs.schedule.balance_flow.shared` finds how much of a tile each holder should get, or that no balanced assignment
-    exists. Shared tiles are cut where shares end, and into up to 32 equal parts. Moves and swaps of
-    parts then even out the rest. If that fails, every tile is cut, provided that this makes at most 10,000 parts. This
-    takes O(W^2) counts, or as many as there are parts, if these are more. The search is a heuristic: where
-    1.05 is barely possible, it can miss that.
+    exists. It aims at 1.025 times the mean first, and then ever closer to 1.05, since shares need room to be rounded
+    to whole keys. Shared tiles are cut where shares end, and into up to 32 equal parts. Moves and swaps of parts then
+    even out the rest. If that fails, every tile is cut, provided that this makes at most 10,000 parts. This takes
+    O(W^2) counts, or as many as there are parts, if these are more. The search is a heuristic: it can miss 1.05 where
+    the best shares leave less room than one key of a tile needs.
     """
     n_workers, even = quorums.modulus, even_load(weights)
     least, best = largest_load(owners, weights), Assignment(groups, owners, {})
-    mean = -(-int(weights.sum()) // n_workers)
-    for limit, cuts_all in (((mean + even) // 2, False), (even, False), (even, True)):
+    slack = even - -(-int(weights.sum()) // n_workers)
+    with_room = [(even - (slack >> n), False) for n in range(1, _HALVINGS + 1)]
+    for limit, cuts_all in (*with_room, (even, False), (even, True)):
         n_units = np.count_nonzero(weights) * min(len(groups[0]), _MOST_PARTS) if cuts_all else 0
         if least <= even or n_units > _MOST_UNITS:
             break
