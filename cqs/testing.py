@@ -119,7 +119,8 @@ def assert_exact(
     `score_mod` that cannot take such numbers gets float64: one of PyTorch or JAX or, in software, one that needs more
     than `+ - * /`, comparisons, and NumPy's `where`, `minimum`, `maximum`, `exp`, `log` and `tanh`. If it adds large
     numbers, a correct float64 result may then fail. If the bias of one row cancels products in the millions, errors in
-    other rows may go unnoticed.
+    other rows may go unnoticed. After ALiBi, the plain formula gives a `score_mod` float64, where kernels give it
+    float32. So if all keys of a row are far away, a correct float32 result may be refused narrowly.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(

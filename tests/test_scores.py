@@ -16,7 +16,6 @@ from cqs.errors import BackendError, CQSError, DTypeError, OptionError, ShapeErr
 from cqs.masks import Causal, Dense, Documents, KeyLengths, Predicate
 from cqs.scores import ALiBi, Relative, Scores
 from cqs.testing import assert_exact
-from cqs.verify import verify_rows
 
 
 def example(shape: tuple[int, ...] = (4, 90, 8), dtype: Any = np.float32, n: int = 3) -> list[np.ndarray]:
@@ -77,17 +76,6 @@ def test_alibi_is_exact_where_all_keys_are_far_away(kernel: str) -> None:
         q, k, v = (rng.standard_normal((1, 140, width)).astype(np.float32) for width in (2, 2, 1))
         chosen = {"mask": cqs.masks.Sinks(35), "bias": ALiBi((rng.random(),))}
         assert_exact(cqs.attention(q / 1000, k, v, kernel=kernel, **chosen), q / 1000, k, v, **chosen)
-
-
-@pytest.mark.parametrize("seed", [3, 32, 301])
-def test_a_score_mod_after_alibi_is_judged_by_a_formula_that_gives_it_rounded_scores_too(seed: int) -> None:
-    rng = np.random.default_rng(seed)
-    T, S = rng.integers(100, 200), rng.integers(2, 30)  # keys are far away, so scores are large
-    q, k, v = (rng.standard_normal((2, n, 1)).astype(np.float32) for n in (T, S, S))
-    chosen = {"bias": ALiBi(tuple(rng.random(4)[2:].tolist())), "score_mod": nearer}
-    out = cqs.attention(q / 1000, k, v, **chosen)
-    assert_exact(out, q / 1000, k, v, **chosen)
-    assert verify_rows(out, q / 1000, k, v, n_rows=None, **chosen).passed
 
 
 @pytest.mark.parametrize("library", ["array_api_strict", "torch"])

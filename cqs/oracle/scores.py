@@ -39,7 +39,7 @@ class ScoreFormula:
         return cls(problem, softcap, bias, None if scores is None else scores.score_mod)
 
     def of_head(self, head: tuple[int, ...], queries: Integers, keys: Integers, scores: Floats) -> Floats:
-        """Change the scaled scores `(queries, keys)` of one head, given their positions."""
+        """Change the scaled scores `(queries, keys)` of one head, given their positions. The caller rounds them."""
         scores = self._capped_and_biased(head, queries[:, None], keys, scores)
         return self._modified(head, queries[:, None], keys, scores)
 
@@ -53,11 +53,11 @@ class ScoreFormula:
         if self.score_mod is not None and p.n_batch_heads:
             each = np.ndindex(*p.batch, p.n_heads)
             changed = np.stack([self._modified(head, q_idx.reshape(-1, 1), keys, changed[head]) for head in each])
-        return changed.reshape(scores.shape)
+        return cast_like(changed, scores).reshape(scores.shape)
 
     def _capped_and_biased(self, head: tuple[Any, ...], q_idx: Integers, keys: Integers, scores: Floats) -> Floats:
         """Apply soft cap and bias. `head` has an index, or an array of indices, for each batch axis and for heads."""
-        p, given = self.problem, scores
+        p = self.problem
         if self.softcap is not None:
             scores = self.softcap * np.tanh(scores / self.softcap)
         if isinstance(self.bias, ALiBi):
@@ -69,7 +69,7 @@ class ScoreFormula:
             scores = scores + table[*head, keys - q_idx + p.n_queries - 1]
         elif self.bias is not None:
             scores = scores + np.broadcast_to(self.bias, (*p.lse_shape, p.n_keys))[*head, q_idx, keys]
-        return cast_like(scores, given)  # integer distances promote to float64, which no kernel gives a `score_mod`
+        return scores
 
     def _modified(self, head: tuple[int, ...], q_idx: Integers, keys: Integers, scores: Floats) -> Floats:
         if self.score_mod is None:
