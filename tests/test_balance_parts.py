@@ -174,18 +174,31 @@ def test_windows_of_any_width_are_within_five_percent_where_a_search_is(
     assert_even_where_reachable(W, n, mask, window(W, n, width, causal))
 
 
+def repeated(lengths: list[int], n: int) -> list[int]:
+    ends = np.minimum(np.cumsum(np.resize(lengths, n)), n)
+    return [length for length in np.diff([0, *ends.tolist()]).tolist() if length]
+
+
+long_documents = st.lists(st.integers(1, 600), min_size=1, max_size=40)
+
+
 @pytest.mark.lengthy
-@given(
-    W=st.integers(2, 40),
-    size=st.integers(2, 160),
-    lengths=st.lists(st.integers(1, 600), min_size=1, max_size=40),
-    causal=st.booleans(),
-)
+@given(W=st.integers(2, 40), size=st.integers(64, 160), lengths=long_documents, causal=st.booleans())
+def test_groups_of_64_tokens_and_more_are_within_five_percent_where_any_parts_of_tiles_are_well_within(
+    W: int, size: int, lengths: list[int], causal: bool
+) -> None:
+    lengths = repeated(lengths, W * size)
+    n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
+    largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
+    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(0.995 * limit))
+
+
+@pytest.mark.lengthy
+@given(W=st.integers(2, 40), size=st.integers(2, 160), lengths=long_documents, causal=st.booleans())
 def test_loads_are_within_five_percent_where_any_parts_of_tiles_leave_room_for_one_key(
     W: int, size: int, lengths: list[int], causal: bool
 ) -> None:
-    ends = np.minimum(np.cumsum(np.resize(lengths, W * size)), W * size)
-    lengths = [length for length in np.diff([0, *ends.tolist()]).tolist() if length]
+    lengths = repeated(lengths, W * size)
     n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
     largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
     assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(limit) - size)
