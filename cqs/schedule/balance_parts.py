@@ -73,8 +73,8 @@ def even_parts(
     """
     n_workers, even = quorums.modulus, even_load(weights)
     least, best = largest_load(owners, weights), Assignment(groups, owners, {})
-    slack = even - -(-int(weights.sum()) // n_workers)
-    with_room = [(even - (slack >> n), False) for n in range(1, _HALVINGS + 1)]
+    mean = -(-int(weights.sum()) // n_workers)
+    with_room = [(even - (even - mean) // 2**n, False) for n in range(1, _HALVINGS + 1)]
     for limit, cuts_all in (*with_room, (even, False), (even, True)):
         n_units = np.count_nonzero(weights) * min(len(groups[0]), _MOST_PARTS) if cuts_all else 0
         if least <= even or n_units > _MOST_UNITS:
