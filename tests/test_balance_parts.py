@@ -92,6 +92,16 @@ TIGHT = [
     (30, [596, 33, 65, 124, 160, 284, 596, 33, 29], False),
 ]
 
+# Documents for which 32 parts of each tile are too coarse, or for which a search drowns in parts of equal work.
+FINE = [
+    (9, [367, 123, 86], True),
+    (9, [204, 105, 240, 27], True),
+    (34, [334, 131, 387, 334, 131, 387, 334, 131, 7], True),
+    (6, [430, 56], True),
+    (10, [104, 52, 111, 192, 64, 104, 13], True),
+    (14, [317, 156, 84, 317, 22], True),
+]
+
 
 def packed(lengths: list[int], causal: bool) -> Mask:
     return Documents(lengths) & Causal() if causal else Documents(lengths)
@@ -130,6 +140,11 @@ def test_documents_that_whole_tiles_hardly_even_out_are_evened_out(W: int, lengt
 
 @pytest.mark.parametrize(("W", "lengths", "causal"), TIGHT)
 def test_shares_leave_room_for_rounding_to_whole_keys(W: int, lengths: list[int], causal: bool) -> None:
+    assert is_even(W, sum(lengths), packed(lengths, causal))
+
+
+@pytest.mark.parametrize(("W", "lengths", "causal"), FINE)
+def test_single_keys_even_out_what_larger_parts_do_not(W: int, lengths: list[int], causal: bool) -> None:
     assert is_even(W, sum(lengths), packed(lengths, causal))
 
 

@@ -20,7 +20,7 @@ __all__ = ["Assignment", "even_parts"]
 
 _Matrix = npt.NDArray[np.integer[Any]]
 
-_MOST_PARTS = 32  # parts of a tile
+_PARTS, _FINE_PARTS = 32, 160  # most equal parts of a tile, at first and in the last attempts
 _CUTS_AT_ONCE = 2048  # positions at which a mask is counted together, to find where a share ends
 _HALVINGS = 5  # of the room that shares leave below 1.05 times the mean, for rounding them to whole keys
 _MOST_UNITS = 10_000  # parts if all tiles are cut; with more, the search takes seconds
@@ -67,20 +67,19 @@ def even_parts(
     `cqs.schedule.balance_flow.shared` finds how much of a tile each holder should get, or that no balanced assignment
     exists. It aims at 1.025 times the mean first, and then ever closer to 1.05, since shares need room to be rounded
     to whole keys. Shared tiles are cut where shares end, and into up to 32 equal parts. Moves and swaps of parts then
-    even out the rest. If that fails, every tile is cut, provided that this makes at most 10,000 parts. This takes
-    O(W^2) counts, or as many as there are parts, if these are more. The search is a heuristic: it can miss 1.05 where
-    the best shares leave less room than one key of a tile needs.
+    even out the rest. If that fails, every tile is cut, provided that this makes at most 10,000 parts. If that fails
+    too, both are repeated with up to 160 parts. This takes O(W^2) counts, or as many as there are parts, if these are
+    more. Where the best shares leave less room than one key of a tile needs, 1.05 may be missed: whole keys may not
+    reach it, and the search is a heuristic.
     """
     n_workers, even = quorums.modulus, even_load(weights)
     least, best = largest_load(owners, weights), Assignment(groups, owners, {})
     mean = -(-int(weights.sum()) // n_workers)
-    with_room = [(even - (even - mean) // 2**n, False) for n in range(1, _HALVINGS + 1)]
-    for limit, cuts_all in (*with_room, (even, False), (even, True)):
-        n_units = np.count_nonzero(weights) * min(len(groups[0]), _MOST_PARTS) if cuts_all else 0
-        if least <= even or n_units > _MOST_UNITS:
+    for limit, cuts_all, n_parts in _attempts(mean, even, max(map(len, groups))):
+        n_units = np.count_nonzero(weights) * min(len(groups[0]), n_parts) if cuts_all else 0
+        if least <= even:
             break
-        shares = shared(quorums, weights, owners, limit)
-        if shares is None:
+        if n_units > _MOST_UNITS or (shares := shared(quorums, weights, owners, limit)) is None:
             continue
         whole_owners = owners.copy()
         for tile, share in shares.items():
@@ -94,7 +93,7 @@ def even_parts(
         units = [
             _Unit(groups[g], groups[h], part, quorums.holders(g, h), work, i)
             for (g, h), share in cut.items()
-            for part, work, i in _dealt(mask, groups[g], groups[h], share)
+            for part, work, i in _dealt(mask, groups[g], groups[h], share, n_parts)
         ]
         fixed = [int(weights[whole_owners == i].sum()) for i in range(n_workers)]
         search = Search([u.weight for u in units], [u.holders for u in units], fixed, [u.owner for u in units])
@@ -103,6 +102,15 @@ def even_parts(
         if max(search.loads) < least and most_tiles <= 2 * len(quorums.base) ** 2:
             least, best = max(search.loads), assignment
     return best
+
+
+def _attempts(mean: int, even: int, n_keys: int) -> Iterator[tuple[int, bool, int]]:
+    """Yield the largest load of shares, whether all tiles are cut, and into how many parts. Cheap ones come first."""
+    for n in range(1, _HALVINGS + 1):
+        yield even - (even - mean) // 2**n, False, _PARTS
+    for n_parts in (_PARTS, _FINE_PARTS) if n_keys > _PARTS else (_PARTS,):
+        yield even, False, n_parts
+        yield even, True, n_parts
 
 
 class _Unit(NamedTuple):
@@ -114,11 +122,13 @@ class _Unit(NamedTuple):
     owner: int
 
 
-def _dealt(mask: Mask, query: Group, key: Group, share: dict[int, int]) -> Iterator[tuple[range, int, int]]:
+def _dealt(
+    mask: Mask, query: Group, key: Group, share: dict[int, int], n_parts: int
+) -> Iterator[tuple[range, int, int]]:
     """Yield the parts of a tile: keys, visible pairs and owner. The parts of each owner add up to about its share."""
     tokens, owners = key.tokens, list(share)
     borders = [_border(mask, query, tokens, work) for work in accumulate(share.values())][:-1]
-    edges = {cut.start for cut in even_cuts(len(tokens), -(-len(tokens) // _MOST_PARTS))}
+    edges = {cut.start for cut in even_cuts(len(tokens), -(-len(tokens) // n_parts))}
     cuts = sorted({*edges, *borders, len(tokens)})
     counts = mask.counts_before(query.tokens, tokens, tokens.start + np.array(cuts))
     for (start, stop), work in zip(pairwise(cuts), np.diff(counts).tolist(), strict=True):

@@ -15,7 +15,7 @@ class Search:
     ----------
     weights : sequence of int
         Work of each unit. A unit is a tile, a pair of tiles, or a part of a tile.
-    holders : sequence of sequence of int
+    holders : sequence of tuple of int
         Workers that each unit may be assigned to.
     loads : sequence of int
         Other work of each worker, which is fixed.
@@ -24,7 +24,7 @@ class Search:
     """
 
     def __init__(
-        self, weights: Sequence[int], holders: Sequence[Sequence[int]], loads: Sequence[int], owners: Sequence[int]
+        self, weights: Sequence[int], holders: Sequence[tuple[int, ...]], loads: Sequence[int], owners: Sequence[int]
     ) -> None:
         self.weights, self.holders, self.owners = weights, holders, list(owners)
         self.loads, self.trials = list(loads), 0
@@ -75,7 +75,8 @@ class Search:
         if not over or len(over) > n_moves:
             return not over
         i = over[-1]
-        for u in [u for u in self.owned[i] if u not in moved]:
+        one_of_each_kind = {(self.weights[u], self.holders[u]): u for u in self.owned[i] if u not in moved}
+        for u in one_of_each_kind.values():
             moved = moved | {u}  # all rearrangements that move u are tried here, so later ones leave it
             for j in self.holders[u]:
                 if j == i or self.trials == _TRIALS or (n_moves == 1 and self.loads[j] + self.weights[u] >= limit):
