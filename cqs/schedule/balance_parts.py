@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import accumulate, groupby, pairwise
 from typing import Any, NamedTuple
 
@@ -75,11 +76,12 @@ def even_parts(
     n_workers, even = quorums.modulus, even_load(weights)
     least, best = largest_load(owners, weights), Assignment(groups, owners, {})
     mean = -(-int(weights.sum()) // n_workers)
+    shares_within = cache(partial(shared, quorums, weights, owners))  # several attempts have the same limit
     for limit, cuts_all, n_parts in _attempts(mean, even, max(map(len, groups))):
         n_units = np.count_nonzero(weights) * min(len(groups[0]), n_parts) if cuts_all else 0
         if least <= even:
             break
-        if n_units > _MOST_UNITS or (shares := shared(quorums, weights, owners, limit)) is None:
+        if n_units > _MOST_UNITS or (shares := shares_within(limit)) is None:
             continue
         whole_owners = owners.copy()
         for tile, share in shares.items():
