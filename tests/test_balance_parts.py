@@ -1,5 +1,6 @@
 """Loads are at most 1.05 times the mean if any assignment of tiles, some of them cut by their keys, achieves that."""
 
+from collections.abc import Callable
 from itertools import pairwise
 
 import numpy as np
@@ -194,6 +195,12 @@ def repeated(lengths: list[int], n: int) -> list[int]:
     return [length for length in np.diff([0, *ends.tolist()]).tolist() if length]
 
 
+def assert_even_where_shares_reach(W: int, lengths: list[int], causal: bool, lowered: Callable[[float], int]) -> None:
+    n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
+    largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
+    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, lowered(limit))
+
+
 long_documents = st.lists(st.integers(1, 600), min_size=1, max_size=40)
 
 
@@ -202,10 +209,8 @@ long_documents = st.lists(st.integers(1, 600), min_size=1, max_size=40)
 def test_groups_of_64_tokens_and_more_are_within_five_percent_where_any_parts_of_tiles_are_well_within(
     W: int, size: int, lengths: list[int], causal: bool
 ) -> None:
-    lengths = repeated(lengths, W * size)
-    n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
-    largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
-    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(0.995 * limit))
+    # Rare inputs fail: no assignment of whole keys reaches 1.05 for W = 10, size = 64, [142, 49, 291, 158], causal.
+    assert_even_where_shares_reach(W, repeated(lengths, W * size), causal, lambda limit: int(0.995 * limit))
 
 
 @pytest.mark.lengthy
@@ -213,10 +218,7 @@ def test_groups_of_64_tokens_and_more_are_within_five_percent_where_any_parts_of
 def test_loads_are_within_five_percent_where_any_parts_of_tiles_leave_room_for_one_key(
     W: int, size: int, lengths: list[int], causal: bool
 ) -> None:
-    lengths = repeated(lengths, W * size)
-    n, mask, weights = sum(lengths), packed(lengths, causal), documents(W, lengths, causal)
-    largest, limit = max(loads(W, n, mask)), EVEN * weights.sum() / W
-    assert largest <= limit or not flow_reaches(CyclicQuorumSet(W), weights, int(limit) - size)
+    assert_even_where_shares_reach(W, repeated(lengths, W * size), causal, lambda limit: int(limit) - size)
 
 
 @pytest.mark.parametrize("causal", [False, True])
