@@ -1,9 +1,10 @@
 """Threads take turns for a function that stores values while it runs, and for no other."""
 
+import builtins
 import pickle
 import threading
 import time
-from collections import defaultdict
+from collections import defaultdict, deque, namedtuple
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -117,6 +118,31 @@ def test_no_thread_uses_what_another_has_stored(name: str, storing: Callable[[],
         for engine in (LocalEngine(3), pool):
             found = cqs.attention(X, X, X, workers=3, engine=engine, **options_of(name, storing()))
             assert_exact(found, X, X, X, **options_of(name, plain))
+
+
+class Unreadable(dict[str, Any]):
+    """A mapping that may only be asked for single items, like one that loads them."""
+
+    __len__ = __iter__ = values = None  # type: ignore[assignment]
+
+
+HOLDERS: dict[str, Callable[[Any], Any]] = {
+    "named tuple": namedtuple("Layers", "first"),
+    "subclass of list": lambda x: type("Layers", (list,), {})([x]),
+    "subclass of dict": lambda x: Unreadable({0: x}),
+    "deque": lambda x: deque([x]),
+    **({"frozendict": lambda x: builtins.frozendict({0: x})} if hasattr(builtins, "frozendict") else {}),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_what_stores_is_found_in_any_container(holder: str) -> None:
+    layers = HOLDERS[holder](InAttribute())
+    options = options_of("score_mod", lambda h, i, j: layers[0](h, i, j))
+    found = cqs.attention(X, X, X, workers=3, engine=LocalEngine(3), **options)
+    assert_exact(found, X, X, X, **options_of("score_mod", plain))
+    layers = HOLDERS[holder](plain)
+    assert Scores.of(PROBLEM, X, **options).guard is None
 
 
 def test_caches_need_no_turns() -> None:

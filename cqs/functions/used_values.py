@@ -1,7 +1,8 @@
 """What a caller's function uses: values of its closure, defaults and globals, and what those functions use in turn."""
 
+import builtins
 import sys
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice
@@ -19,7 +20,8 @@ _MOST_NESTED = 4
 _MOST_OBJECTS = 256  # that are looked into, the nearest first
 _CALLED = "__call__", "forward"  # methods that run if an object is called; the second for modules of PyTorch
 _COMPILED = "_torchdynamo_orig_callable"  # an attribute of what `torch.compile` returns
-_CONTAINERS = list, tuple, set, dict, OrderedDict, defaultdict
+_MAPPINGS = OrderedDict, dict, getattr(builtins, "frozendict", dict)  # the last since Python 3.15
+_CONTAINERS = list, tuple, set, frozenset, deque, *_MAPPINGS
 _LEAVES = int, float, str, type(None), type, ModuleType, np.ndarray
 
 
@@ -63,17 +65,22 @@ def _attributes(x: object) -> dict[str, object]:
 
 
 def _parts_of(x: Any) -> Iterable[object]:
-    """Return the length and items of a container, what a function, method or `partial` uses, or an object's code."""
+    """Return what a function, method or `partial` uses, or an object's code and items."""
     kind = type(x)
-    if kind in _CONTAINERS:
-        return chain([len(x)], x.values() if isinstance(x, dict) else x)
     if kind is MethodType:
         return x.__func__, x.__self__
     if kind is partial:
         return x.func, x.args, x.keywords
     if kind is FunctionType:
         return _used_by(x) or ()
-    return [method for name in _CALLED if isinstance(method := vars(kind).get(name), FunctionType)]
+    methods = [method for name in _CALLED if isinstance(method := vars(kind).get(name), FunctionType)]
+    return chain(methods, _items_of(x)) if issubclass(kind, _CONTAINERS) else methods
+
+
+def _items_of(x: object) -> Iterable[object]:
+    """Return the length and items of a container. Methods of a subclass are not called: they may load or count."""
+    base: Any = next(base for base in _CONTAINERS if issubclass(type(x), base))
+    return chain([base.__len__(x)], base.values(x) if base in _MAPPINGS else base.__iter__(x))
 
 
 def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tuple[Hashable, ...]:
