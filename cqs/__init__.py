@@ -9,8 +9,8 @@ The steps of a call are `AttentionProblem` -> `Scheduler` -> `Plan` -> `Task` ->
 output.
 """
 
-import concurrent.futures.thread  # noqa: F401  # which must be imported before the main thread ends
 import os
+import sys
 from importlib import import_module
 from threading import RLock
 from typing import TYPE_CHECKING
@@ -96,6 +96,10 @@ __all__ = [
     "verify",
     "work",
 ]
+
+if hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all":
+    import_module("cqs.eager_imports").keep_imports_eager()
+import_module("concurrent.futures.thread")  # which must be imported before the main thread ends
 
 # Everything is imported on first access, so that `import cqs` is fast. These are the public names that are not modules.
 _FROM = {

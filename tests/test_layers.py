@@ -30,6 +30,7 @@ LAYERS = (
         "storage",
         "locks",
         "signals",
+        "eager_imports",
     ),
     ("functions",),
     ("quorum",),

@@ -13,6 +13,7 @@ from operator import call
 from types import FunctionType, ModuleType
 
 from cqs.backend.pool import map_in_threads
+from cqs.eager_imports import keep_imports_eager
 from cqs.locks import awaited_by_forks
 
 __all__ = ["MODULES", "compile_all", "compiled", "missing", "numba_remedy", "unusable"]
@@ -113,6 +114,7 @@ def _tried(name: str) -> ModuleType | Exception:
 
 def _loaded(name: str) -> ModuleType:
     """Import a module, and say so if Numba has to compile it."""
+    keep_imports_eager()  # again, since the program may have set another mode or filter
     from numba.core.event import Event, Listener, install_listener
 
     package, _, module_name = name.rpartition(".")
