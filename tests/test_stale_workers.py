@@ -111,3 +111,21 @@ def rule(): return helper()
     samples = samples_of(functions := defined("rule", cell))
     assert functions[0]() == 1
     assert difference_in_globals(samples, functions) is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(":2", ":6"), (":, :2", ":, :6"), ("::2", "2:"), ("..., 0", "..., 1"), ("1j", "2j"), ("b'a'", "b'b'")],
+)
+def test_an_edited_index_is_noticed(old: str, new: str) -> None:
+    old, new = (f"def rule(table): return table[{index}]" for index in (old, new))
+    samples = samples_of(defined("rule", old))
+    assert difference_in_globals(samples, defined("rule", old)) is None
+    assert "another definition of `rule`" in difference_in_globals(samples, defined("rule", new))
+
+
+def test_a_table_that_a_task_fills_is_no_difference() -> None:
+    functions = defined("fill", "import numpy as np\nTABLE = np.zeros(3)\ndef fill(): TABLE[:] = 1")
+    samples = samples_of(functions)
+    functions[0]()
+    assert difference_in_globals(samples, functions, before=samples) is None

@@ -311,10 +311,11 @@ def _run_on_own_threads(
     if not is_caller:
         is_forked = multiprocessing.parent_process() and multiprocessing.get_start_method(allow_none=True) == "fork"
         limit_torch(1 if is_forked or here.pid != _IMPORTED_BY else threads)
+    functions = [] if is_caller or not values else _functions_of(worker)
+    before = samples_of(functions)
     with stopped_by(stop), modes.entered():
         result = worker.run(task, threads)
-    # only now do the globals of lazy imports have values
-    warning = None if is_caller or not values else difference_in_globals(values, _functions_of(worker))
+    warning = difference_in_globals(values, functions, before)
     if is_caller or not result.events:
         return _Outcome(result, warning)
     name = f"{here.machine} {here.pid}"  # since each process has a "MainThread"

@@ -71,12 +71,13 @@ def samples_of(functions: Iterable[object]) -> Samples:
     return samples
 
 
-def difference_in_globals(of_caller: Samples, functions: Iterable[object]) -> str | None:
+def difference_in_globals(of_caller: Samples, functions: Iterable[object], before: Samples | None = None) -> str | None:
     """Return a warning if the functions read other values here than the caller's `samples_of` them.
 
-    That is no error: the value may only be logged, or be a cache.
+    That is no error: the value may only be logged, or be a cache. Samples from `before` the functions ran are
+    preferred, since they may have filled such a cache. But a global that is imported lazily had no value then.
     """
-    for (function, name), own in samples_of(functions).items():
+    for (function, name), own in (samples_of(functions) | (before or {})).items():
         if not (due := of_caller.get((function, name), own)).is_like(own):
             if name == _DEFINITION or own.text.startswith(_BOUND):
                 stale = function if name == _DEFINITION else name
@@ -112,7 +113,11 @@ def _form_of(x: object) -> object:
         return x.co_code, x.co_names, [*map(_form_of, x.co_consts)]
     if isinstance(x, frozenset):
         return sorted(ascii(_form_of(item)) for item in x)
-    return _sample_of(x) if _is_plain(x) else None
+    if isinstance(x, slice):
+        return "slice", _form_of((x.start, x.stop, x.step))
+    if type(x) is tuple:
+        return [*map(_form_of, x)]
+    return x if x is ... or type(x) in (bytes, complex) else _sample_of(x) if _is_plain(x) else None
 
 
 def _defaults(function: FunctionType) -> tuple[object, ...]:
