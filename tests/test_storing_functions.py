@@ -2,6 +2,7 @@
 
 import builtins
 import pickle
+import sys
 import threading
 import time
 from collections import defaultdict, deque, namedtuple
@@ -143,6 +144,21 @@ def test_what_stores_is_found_in_any_container(holder: str) -> None:
     assert_exact(found, X, X, X, **options_of("score_mod", plain))
     layers = HOLDERS[holder](plain)
     assert Scores.of(PROBLEM, X, **options).guard is None
+
+
+@pytest.mark.parametrize("kind", [deque, set, dict.fromkeys])
+def test_another_thread_may_change_a_container_between_any_two_lines(kind: Callable[[Any], Any]) -> None:
+    def grow(*_: object) -> Any:
+        log.append(0) if isinstance(log, deque) else log.update({len(log): None})
+        return grow
+
+    log, earlier = kind([0]), sys.gettrace()
+    sys.settrace(grow)
+    try:
+        found = list(reached_from(lambda: log))
+    finally:
+        sys.settrace(earlier)
+    assert any(x is log and held for x, held in found)
 
 
 def test_caches_need_no_turns() -> None:

@@ -80,7 +80,9 @@ def _parts_of(x: Any) -> Iterable[object]:
 def _items_of(x: object) -> Iterable[object]:
     """Return the length and items of a container. Methods of a subclass are not called: they may load or count."""
     base: Any = next(base for base in _CONTAINERS if issubclass(type(x), base))
-    return chain([base.__len__(x)], base.values(x) if base in _MAPPINGS else base.__iter__(x))
+    # the iterator is made only when it is read, so that no other thread can change the container in between
+    items = map(base.values if base in _MAPPINGS else base.__iter__, [x])
+    return chain([base.__len__(x)], chain.from_iterable(items))
 
 
 def identity_of(function: Callable[..., Any], depth: int = _MOST_NESTED) -> tuple[Hashable, ...]:

@@ -20,7 +20,7 @@ _MOST_LOADED = 1 << 20  # elements of a lazy matrix; no budget counts them
 def is_traced(array: Any) -> bool:
     """Return whether an array is a value that JAX traces, which has a shape and a dtype, but no numbers yet."""
     # `is_jax_array` misses tracers, for good, if it sees one while `jax.core` is only imported lazily
-    is_of_jax = type(array).__module__.startswith("jax.") or bool(is_jax_array(array))
+    is_of_jax = str(type(array).__module__).startswith("jax.") or bool(is_jax_array(array))
     return is_of_jax and isinstance(array, sys.modules["jax"].core.Tracer)
 
 
