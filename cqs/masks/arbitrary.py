@@ -18,6 +18,7 @@ from cqs.functions.calling import Calling
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.storing import Guard, guard_for
+from cqs.functions.trials import again_with_torch
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
 from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries
@@ -231,6 +232,7 @@ class Predicate(PerHeadMask):
         b = int(np.ravel_multi_index(batch, self._full[:-1], mode="clip")) if batch else 0  # 0 if it is not used
         return _Rule(self.function, b, h, self._calling, self._device, self._guard)
 
+    @again_with_torch
     @refusing_sharded("mask")
     def bind(self, batch: tuple[int, ...], n_heads: int, n_queries: int, n_keys: int) -> Mask:
         """Note the axes of batch entries and heads that the function uses, and whether it needs tensors."""

@@ -18,7 +18,7 @@ from cqs.functions.calling import Calling, as_tensor
 from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.storing import Guard, guard_for
-from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_interrupt
+from cqs.functions.trials import INVERTED_BOOL, again_with_torch, ignoring_errors, ignoring_warnings, pass_on_interrupt
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
@@ -58,6 +58,7 @@ DUAL = (
 _FIRST_PAIR = np.zeros((1, 1), np.int64), np.zeros(1, np.int64)  # query 0 and key 0
 
 
+@again_with_torch
 @refusing_sharded("score_mod")
 @ignoring_warnings(INVERTED_BOOL)
 def checked_score_mod(score_mod: ScoreMod, like: Array, problem: AttentionProblem, of_tensors: bool) -> ScoreMod:
