@@ -14,6 +14,7 @@ from cqs.caching import lazy_property
 from cqs.kernels.blocks import row_blocks, shape_of_call
 from cqs.kernels.numba.heads import Index, Variation
 from cqs.kernels.numba.heights import least_rows, most_rows
+from cqs.kernels.numba.layers import layered_cases
 from cqs.kernels.numba.rounds import Alone, Round, round_of_masks, rounds_of
 from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import heads_together
@@ -79,7 +80,10 @@ class CallCut:
     @lazy_property
     def blocks(self) -> list[range]:
         """The blocks that the rows are cut into."""
-        region, small = self.variation.common, _SMALL_SPLIT_ROWS if self.is_split else _SMALL_ROWS
+        region = self.variation.common
+        # a block of several strips has no layers, and would ask the mask about one rectangle after the other
+        has_layers = region.mask.most_spans > 1 and layered_cases(region) is not None
+        small = _SMALL_SPLIT_ROWS if self.is_split and not has_layers else _SMALL_ROWS
         most = self.variation.most_rows(self.block.rows)
         masked = most_rows(region, most, self.block.table_bytes)
         mask, n_kv_heads = self.variation.tabled.mask, self.shape.batch * self.shape.kv_heads
