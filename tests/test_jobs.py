@@ -298,7 +298,9 @@ def test_other_machines_may_have_other_threads_and_memory(job: Path) -> None:
     wide = np.empty_like(x)
     cqs.attention(x, x, x, job=job, memory="5 MiB", out=wide)
     whole = job.with_name("whole.job")
-    assert wide.tobytes() == cqs.attention(x, x, x, workers=13, job=whole, memory="5 MiB", out=wide.copy()).tobytes()
+    cqs.work(x, x, x, workers=13, job=whole, memory="5 MiB", engine=LocalEngine(1))
+    assert cqs.plan(x, x, x, job=whole).cut == begun.cut  # with AMX, other blocks give other bits
+    assert wide.tobytes() == cqs.attention(x, x, x, job=whole, memory="5 MiB", out=np.empty_like(x)).tobytes()
 
 
 @pytest.mark.parametrize("how", [{}, {"memory": "64 MiB"}], ids=["no budget", "a budget"])

@@ -2,10 +2,11 @@
 
 import asyncio
 import errno
-import faulthandler
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -102,19 +103,26 @@ def test_other_threads_do_not_write_the_handler_of_ctrl_c(monkeypatch: pytest.Mo
 
 
 @needs_unix
-@pytest.mark.usefixtures("ctrl_c_is_heard")
 @pytest.mark.parametrize("name", ["out", "job"])
 def test_another_library_keeps_its_handler_of_ctrl_c(name: str, tmp_path: Path) -> None:
-    """That of faulthandler is in front of Python's, as those of Polars and R are."""
-    with open(tmp_path / "heard", "w") as file:
-        faulthandler.register(signal.SIGINT, file, all_threads=False, chain=True)
-        try:
-            cqs.attention(X, X, X, **{name: tmp_path / "a.zarr"})
-            with pytest.raises(KeyboardInterrupt):
-                signal.raise_signal(signal.SIGINT)
-        finally:
-            faulthandler.unregister(signal.SIGINT)
-    assert (tmp_path / "heard").stat().st_size > 0
+    """That of faulthandler is in front of Python's, as those of Polars and R are.
+
+    It needs a fresh process: once any library has used AMX, its stack is too small to pass a signal on.
+    """
+    code = f"""
+import cqs, faulthandler, numpy as np, signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)
+faulthandler.register(signal.SIGINT, sys.stdout, all_threads=False, chain=True)
+x = np.ones((2, 60, 4), np.float32)
+cqs.attention(x, x, x, kernel="numpy", {name}=sys.argv[1])
+try:
+    signal.raise_signal(signal.SIGINT)
+except KeyboardInterrupt:
+    print("interrupted")
+"""
+    done = subprocess.run([sys.executable, "-c", code, tmp_path / "a.zarr"], capture_output=True, text=True, check=True)
+    assert done.stdout.startswith("Stack")
+    assert done.stdout.endswith("interrupted\n")
 
 
 @pytest.mark.parametrize("writes_more", [False, True])
