@@ -286,6 +286,21 @@ def test_a_run_that_planned_otherwise_at_the_same_moment_takes_the_plan_of_the_f
     assert out.tobytes() == cqs.attention(*qkv, workers=13).tobytes()
 
 
+def test_other_machines_may_have_other_threads_and_memory(job: Path) -> None:
+    x = np.random.default_rng(0).standard_normal((4, 3000, 32), dtype=np.float32)
+    cqs.work(x, x, x, workers=13, job=job, memory="5 MiB", engine=LocalEngine(1), tasks=[0])
+    begun = cqs.plan(x, x, x, job=job)
+    assert begun.cut != cqs.plan(x, x, x, workers=13).cut  # because of the budget
+    cqs.work(x, x, x, job=job, memory="5 MiB", engine=LocalEngine(16), tasks=[1])
+    cqs.work(x, x, x, job=job, memory="64 MiB", engine=LocalEngine(3), tasks=[2])
+    cqs.work(x, x, x, job=job, engine=LocalEngine(2), tasks=[3])
+    assert cqs.plan(x, x, x, memory="100 MiB", job=job).cut == begun.cut
+    wide = np.empty_like(x)
+    cqs.attention(x, x, x, job=job, memory="5 MiB", out=wide)
+    whole = job.with_name("whole.job")
+    assert wide.tobytes() == cqs.attention(x, x, x, workers=13, job=whole, memory="5 MiB", out=wide.copy()).tobytes()
+
+
 @pytest.mark.parametrize("how", [{}, {"memory": "64 MiB"}], ids=["no budget", "a budget"])
 def test_a_job_has_many_tasks_by_default(job: Path, how: dict[str, Any]) -> None:
     assert len(cqs.plan(*[(2, 20_000, 16)] * 3, job=job, out=job.with_name("out.npy"), **how)) >= 31

@@ -1,7 +1,6 @@
 """Gradients by compiled loops: they are exact however the work is cut, and array code takes over where loops fail."""
 
 import tracemalloc
-from contextlib import nullcontext
 from typing import Any
 
 import ml_dtypes
@@ -12,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import cqs
-from cqs.backend.amx import without_amx
 from cqs.backend.workspace import Workspace
 from cqs.backward import Gradients, numba
 from cqs.engines import LocalEngine
@@ -388,8 +386,8 @@ def test_the_last_few_rows_of_a_block_are_rounded_as_in_the_forward_pass() -> No
     rng = np.random.default_rng(0)
     q, k = (100 * rng.standard_normal((1, n, 64), np.float32) for n in (450, 40))
     v, dout = np.ones((1, 40, 8), np.float32), np.eye(450, 8, -442, np.float32)[None]
-    for is_complete, rounding in (False, without_amx()), (True, nullcontext()):  # AMX needs the pass of `is_complete`
-        with rounding:
-            out, lse = cqs.attention(q, k, v, workers=1, kernel="numba", return_lse=True)
-        weights = cqs.attention_backward(dout, q, k, v, out, lse, kernel="numba", is_complete=is_complete).dv
-        np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)
+    out, lse = cqs.attention(q, k, v, workers=1, kernel="numba", return_lse=True)
+    weights = cqs.attention_backward(dout, q, k, v, out, lse, kernel="numba", is_complete=True).dv
+    np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)
+    weights = cqs.attention_backward(dout, q, k, v, out, lse, kernel="numba").dv
+    np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)

@@ -113,8 +113,8 @@ def test_another_library_keeps_its_handler_of_ctrl_c(name: str, tmp_path: Path) 
 import cqs, faulthandler, numpy as np, signal, sys
 signal.signal(signal.SIGINT, signal.default_int_handler)
 faulthandler.register(signal.SIGINT, sys.stdout, all_threads=False, chain=True)
-x = np.ones((2, 60, 4), np.float32)
-cqs.attention(x, x, x, kernel="numpy", {name}=sys.argv[1])
+x = np.random.default_rng(0).standard_normal((2, 60, 4), dtype=np.float32)
+cqs.attention(x, x, x, {name}=sys.argv[1])
 try:
     signal.raise_signal(signal.SIGINT)
 except KeyboardInterrupt:
