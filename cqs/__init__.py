@@ -97,7 +97,7 @@ __all__ = [
     "work",
 ]
 
-if hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all":
+if hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all":  # else no module of cqs is loaded yet
     import_module("cqs.eager_imports").keep_imports_eager()
 import_module("concurrent.futures.thread")  # which must be imported before the main thread ends
 

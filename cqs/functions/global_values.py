@@ -117,7 +117,9 @@ def _form_of(x: object) -> object:
         return "slice", _form_of((x.start, x.stop, x.step))
     if type(x) is tuple:
         return [*map(_form_of, x)]
-    return x if x is ... or type(x) in (bytes, complex) else _sample_of(x) if _is_plain(x) else None
+    if x is ... or type(x) in (bytes, complex):
+        return x
+    return _sample_of(x) if _is_plain(x) else None
 
 
 def _defaults(function: FunctionType) -> tuple[object, ...]:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
 from threading import get_ident
 from typing import Any, Never
@@ -21,7 +21,7 @@ from cqs.functions.trials import ignoring_errors, ignoring_warnings, pass_on_int
 from cqs.functions.used_values import identity_of, uses_compiled
 from cqs.types import Booleans, Integers
 
-__all__ = ["checked_calling", "needed_calling", "other_heads", "refusing_sharded", "some_tokens"]
+__all__ = ["again_with_torch", "checked_calling", "needed_calling", "other_heads", "refusing_sharded", "some_tokens"]
 
 # (calling, b, h, queries, keys) -> answers; see `checked_calling`
 Answers = Callable[[Calling, int, int, Any, Any], npt.NDArray[Any]]
@@ -75,6 +75,28 @@ def needed_calling(
     if is_wrong:
         _refuse_mixed(name)
     return least
+
+
+def again_with_torch[**Arguments, Result](trial: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+    """Repeat the trial of a function if it has imported PyTorch: until then, the function was only tried with arrays.
+
+    It may have an `import` inside, or be the first to use a lazy one.
+    """
+
+    @wraps(trial)
+    def tried(*arguments: Arguments.args, **options: Arguments.kwargs) -> Result:
+        had_torch = "torch" in sys.modules
+        try:
+            result = trial(*arguments, **options)
+            if had_torch or "torch" not in sys.modules:
+                return result
+        except Exception as error:
+            pass_on_interrupt(error)
+            if had_torch or "torch" not in sys.modules:
+                raise
+        return trial(*arguments, **options)
+
+    return tried
 
 
 def _refuse_mapped(name: str) -> Never:

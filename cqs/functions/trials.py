@@ -4,14 +4,13 @@ import re
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import wraps
 from typing import Any
 
 from cqs.signals import is_interrupt
 
-__all__ = ["INVERTED_BOOL", "again_with_torch", "ignoring_errors", "ignoring_warnings", "pass_on_interrupt"]
+__all__ = ["INVERTED_BOOL", "ignoring_errors", "ignoring_warnings", "pass_on_interrupt"]
 
 INVERTED_BOOL = "Bitwise inversion"  # Python's warning about `~(h == 0)`; such a function is not used with a whole `h`
 
@@ -29,28 +28,6 @@ def ignoring_errors() -> Iterator[None]:
         yield
     except Exception as error:
         pass_on_interrupt(error)
-
-
-def again_with_torch[**Arguments, Result](trial: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
-    """Repeat the trial of a function if it has imported PyTorch: until then, the function was only tried with arrays.
-
-    It may have an `import` inside, or be the first to use a lazy one.
-    """
-
-    @wraps(trial)
-    def tried(*arguments: Arguments.args, **options: Arguments.kwargs) -> Result:
-        had_torch = "torch" in sys.modules
-        try:
-            result = trial(*arguments, **options)
-            if had_torch or "torch" not in sys.modules:
-                return result
-        except Exception as error:
-            pass_on_interrupt(error)
-            if had_torch or "torch" not in sys.modules:
-                raise
-        return trial(*arguments, **options)
-
-    return tried
 
 
 class _InThisThread:

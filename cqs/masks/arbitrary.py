@@ -15,10 +15,9 @@ from cqs.broadcasting import broadcasts, index_before_broadcast, repeats_along, 
 from cqs.checks import unmasked_answer
 from cqs.errors import OptionError, ShapeError
 from cqs.functions.calling import Calling
-from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded
+from cqs.functions.probing import again_with_torch, checked_calling, needed_calling, other_heads, refusing_sharded
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.storing import Guard, guard_for
-from cqs.functions.trials import again_with_torch
 from cqs.functions.unused_arguments import uses_argument
 from cqs.graphs import untraced
 from cqs.masks.chosen_queries import MANY_KEYS, ChosenQueries

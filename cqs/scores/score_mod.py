@@ -15,10 +15,17 @@ from cqs.backend.arrays import is_dual, is_of_jax, is_tensor, namespace_of, on_h
 from cqs.checks import unmasked_answer
 from cqs.errors import BackendError, OptionError, ShapeError
 from cqs.functions.calling import Calling, as_tensor
-from cqs.functions.probing import checked_calling, needed_calling, other_heads, refusing_sharded, some_tokens
+from cqs.functions.probing import (
+    again_with_torch,
+    checked_calling,
+    needed_calling,
+    other_heads,
+    refusing_sharded,
+    some_tokens,
+)
 from cqs.functions.signatures import described, of_arrays, takes
 from cqs.functions.storing import Guard, guard_for
-from cqs.functions.trials import INVERTED_BOOL, again_with_torch, ignoring_errors, ignoring_warnings, pass_on_interrupt
+from cqs.functions.trials import INVERTED_BOOL, ignoring_errors, ignoring_warnings, pass_on_interrupt
 from cqs.functions.unused_arguments import uses_argument
 from cqs.problem import AttentionProblem, dtype_name
 from cqs.types import Array
