@@ -3,7 +3,7 @@
 from importlib.util import find_spec
 
 import pytest
-from test_lazy_imports import run
+from fresh_python import printed
 
 
 @pytest.mark.lengthy
@@ -22,7 +22,7 @@ x = np.random.default_rng(0).standard_normal((2, 40, 4), np.float32)
 found = cqs.attention(x, x, x, kernel="numpy", **{option})
 cqs.testing.assert_exact(found, x, x, x, **{option})
 """
-    run("-c", code)
+    printed("-c", code)
 
 
 @pytest.mark.parametrize("is_of_contexts", [0, 1])
@@ -36,4 +36,4 @@ with warnings.catch_warnings(record=True, action="always") as caught:
     warnings.warn("a (second)")
 print(*(warning.message for warning in caught))
 """
-    assert run("-X", f"context_aware_warnings={is_of_contexts}", "-c", code) == "b a (second)"
+    assert printed("-X", f"context_aware_warnings={is_of_contexts}", "-c", code) == "b a (second)\n"

@@ -3,12 +3,11 @@
 import ast
 import json
 import os
-import subprocess
-import sys
 from importlib import import_module
 from pathlib import Path
 
 import pytest
+from fresh_python import printed
 
 import cqs
 
@@ -18,12 +17,7 @@ MOST_SECONDS = 0.1  # on top of importing NumPy
 
 def run(code: str) -> str:
     """Return what a fresh interpreter prints."""
-    command = [sys.executable, "-c", code]
-    # allow bytecode to be cached, as it is for an installed package
-    environ = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, env=environ)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return printed("-c", code)
 
 
 def seconds_to_import(module: str) -> float:

@@ -1,21 +1,14 @@
 """Lazy imports of Python 3.15, of a caller's globals or of everything, change neither results nor warnings."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from fresh_python import printed
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 
 ALL_LAZY = "-X", "lazy_imports=all"
-
-
-def run(*arguments: object) -> str:
-    """Return what a fresh interpreter prints."""
-    done = subprocess.run([sys.executable, *map(str, arguments)], capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
 
 
 def test_no_import_of_cqs_is_left_for_the_middle_of_a_call() -> None:
@@ -26,7 +19,7 @@ modules = [module for name, module in sys.modules.items() if name.startswith("cq
 lazy = {m.__name__ for m in modules for x in vars(m).values() if type(x) is types.LazyImportType}
 print(len(modules) > 50, lazy - {"cqs.eager_imports"}, "concurrent.futures.thread" in sys.modules)
 """
-    assert run(*ALL_LAZY, "-c", code) == "True set() True"
+    assert printed(*ALL_LAZY, "-c", code) == "True set() True\n"
 
 
 def test_imports_of_the_program_stay_as_it_has_set_them() -> None:
@@ -37,8 +30,8 @@ cqs.attention
 import wave, turtle
 print("wave" in sys.modules, "turtle" in sys.modules)
 """
-    assert run(*ALL_LAZY, "-c", code) == "True False"
-    assert run("-c", "import cqs, sys; cqs.attention; print(sys.get_lazy_imports_filter())") == "None"
+    assert printed(*ALL_LAZY, "-c", code) == "True False\n"
+    assert printed("-c", "import cqs, sys; cqs.attention; print(sys.get_lazy_imports_filter())") == "None\n"
 
 
 @pytest.mark.lengthy
@@ -53,7 +46,7 @@ sys.set_lazy_imports_filter(None)
 cqs.testing.assert_exact(cqs.attention(x, x, x, workers=7, kernel="numba"), x, x, x)
 """
     for _ in ("compiled", "loaded"):
-        run(*ALL_LAZY, "-W", "error::RuntimeWarning", "-c", code)
+        printed(*ALL_LAZY, "-W", "error::RuntimeWarning", "-c", code, seconds=600)
         assert any(tmp_path.rglob("loops.*.nbc"))
 
 
@@ -67,7 +60,7 @@ def first(offset):
     return cqs.jax.attention(0 * x, x, x, mask=mask)[0, 0, 0]
 print(jax.jit(first)(3))
 """
-    assert run(*ALL_LAZY, "-c", code) == "1.5"
+    assert printed(*ALL_LAZY, "-c", code) == "1.5\n"
 
 
 def test_another_value_of_a_lazy_global_is_warned_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,4 +80,4 @@ if __name__ == "__main__":
             cqs.attention(x, x, x, mask=cqs.masks.Predicate(near), workers=1, kernel="numpy", engine=pool)
     print(*(warning.message for warning in caught))
 """)
-    assert "reads the global `WIDTH`, for which a worker has 3 in place of 9" in run(tmp_path / "main.py")
+    assert "reads the global `WIDTH`, for which a worker has 3 in place of 9" in printed(tmp_path / "main.py")

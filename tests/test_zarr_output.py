@@ -5,8 +5,6 @@ import errno
 import os
 import shutil
 import signal
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -16,6 +14,7 @@ import dask.array as da
 import numpy as np
 import pytest
 import zarr
+from fresh_python import printed
 
 import cqs
 from cqs.backend.interrupts import delayed_interrupts
@@ -120,9 +119,9 @@ try:
 except KeyboardInterrupt:
     print("interrupted")
 """
-    done = subprocess.run([sys.executable, "-c", code, tmp_path / "a.zarr"], capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("Stack")
-    assert done.stdout.endswith("interrupted\n")
+    heard = printed("-c", code, tmp_path / "a.zarr")
+    assert heard.startswith("Stack")
+    assert heard.endswith("interrupted\n")
 
 
 @pytest.mark.parametrize("writes_more", [False, True])
