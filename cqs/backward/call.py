@@ -152,8 +152,8 @@ def attention_backward(
         merged. By default 0.
     is_complete : bool
         Whether `lse` is that of these keys alone, without keys of another call or sink logits beyond ±100. Weights of
-        large scores can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys
-        have a large offset in common.
+        large scores can then be normalised again. That makes dq far more accurate by array code, if keys have a large
+        offset in common. With AMX it saves a pass, and reaches more rows.
     check_weights : bool
         Whether to look for signs that `lse` was computed with other options; see Warns.
     workers : int, optional
@@ -223,8 +223,8 @@ def attention_backward(
     numbers as the bias, and in each task as many as its tiles have.
     *Numerics.* Hidden pairs have no effect: NaN in a key does not reach the gradients of queries that do not see that
     key. Rows with a log-sum-exp of 8192 or more in magnitude (2^42 in float64), as under a bias of -1e9, are computed
-    once more to recover its rounding error, for which `memory` needs about 100 bytes per row of the call. With `dlse`
-    or `is_complete`, rows from 128 on (2^36) may take a further pass, if `memory` has room for as much.
+    once more to recover its rounding error, for which `memory` needs about 100 bytes per row of the call. With `dlse`,
+    `is_complete` or AMX, rows from 128 on (2^36) may take further passes, if `memory` has room for as much.
     *Determinism.* A given plan yields bitwise identical gradients for any number of threads and any order of tasks.
 
     References

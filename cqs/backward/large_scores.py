@@ -50,12 +50,13 @@ def corrected(
     if not has_rows(large_rows, lse):
         return Corrected(plan_for(has_rest=False), dlse, None)
     plan = plan_for(has_rest=has_rows(coarse_rows, lse))
-    is_by_vectors = is_compiled(plan) and not uses_amx(plan.problem.dtype)
+    has_amx = is_compiled(plan) and uses_amx(plan.problem.dtype)
+    is_by_vectors = is_compiled(plan) and not has_amx
     rounds_alike = is_by_vectors and not _has_low_blocks(plan.problem)
     try:
-        if not rounds_alike and is_complete and has_rows(sensitive_rows, lse):
+        if not rounds_alike and (is_complete or has_amx) and has_rows(sensitive_rows, lse):
             smaller, rest = plan_for(has_rest=True), rest_of(lambda x: coarse_rows(x) & ~sensitive_rows(x))
-            return Corrected(smaller, *normalised(engine, smaller, worker, lse, dlse, rest))
+            return Corrected(smaller, *normalised(engine, smaller, worker, lse, dlse, rest, is_complete))
         if is_by_vectors and dlse is not None and dlse.any():  # graphs give zeros for none
             smaller = plan_for(has_rest=True)
             return Corrected(smaller, dlse, errors_in(lambda x: coarse_rows(x) | (large_rows(x) & (dlse != 0))))

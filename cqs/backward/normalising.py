@@ -7,7 +7,8 @@ weights are first computed as the backward pass will round them, and both their 
 """
 
 from collections.abc import Sequence
-from typing import Any
+from contextlib import nullcontext
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,6 +31,7 @@ from cqs.kernels.recomputed_weights import Blocks, large_rows, unseeing
 from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.schedule import Bundle, Plan, Task
 from cqs.schedule.block_sizes import blockwise_block, second_pass_careful_bytes
+from cqs.second_pass.lse_rounding import is_lost_in_rounding
 from cqs.types import Array
 
 __all__ = ["is_compiled", "normalised", "sensitive_rows"]
@@ -47,25 +49,50 @@ def is_compiled(plan: Plan) -> bool:
 
 
 def normalised(
-    engine: Engine, plan: Plan, worker: GradientWorker, lse: Array, dlse: Array | None, rest: Array | None
-) -> tuple[Array, Array]:
+    engine: Engine, plan: Plan, worker: GradientWorker, lse: Array, dlse: Array | None, rest: Array | None,
+    is_complete: bool,
+) -> tuple[Array, Array]:  # fmt: skip
     """Return `dlse` and `rest` of a `GradientSource`, corrected in `sensitive_rows`. The worker's source has neither.
 
-    The log-sum-exps must be those of the worker's keys alone: a small weight of a sink could not be told from rounding.
-    It takes 2 T S (D + E) operations for each head, if all rows are sensitive.
+    It takes 2 T S (D + E) operations for each head, if all rows are sensitive. Unless the log-sum-exps are known to be
+    those of the worker's keys alone, the plan must be for compiled loops, and a second pass follows: `_due_to_amx`.
     """
-    xp, sums = namespace_of(lse=lse), _sums(engine, plan, worker, lse)
+    kind = _CompiledSummingWorker if is_compiled(plan) else _SummingWorker
+    xp, found = namespace_of(lse=lse), _remainders(kind, engine, plan, worker, lse)
+    if not is_complete:
+        found = _due_to_amx(lse, found, _remainders(_AmxSummingWorker, engine, plan, worker, lse))
     with plain_arithmetic():
-        of_lse, of_delta, nothing = xp.log(sums[..., 0]), sums[..., 1] / sums[..., 0], xp.zeros_like(lse)
+        (of_lse, of_delta), nothing = found, xp.zeros_like(lse)
         is_mended = sensitive_rows(lse) & xp.isfinite(of_lse)
         of_delta = xp.where(is_mended & xp.isfinite(of_delta), of_delta, nothing)
         dlse = -of_delta if dlse is None else dlse - of_delta  # the source subtracts it from delta
         return dlse, xp.where(is_mended, of_lse, nothing if rest is None else rest)
 
 
-def _sums(engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> Array:
-    """Return the sum of the weights of each row, and that of the gradients of its scores, `(*B, H, T, 2)`."""
-    sums, results = zeros(namespace_of(lse=lse), (*lse.shape, 2), lse.dtype, lse.device), InOrder[GradientResult](plan)
+class _Remainders(NamedTuple):
+    """By how much the log-sum-exp and delta of recomputed weights exceed the given ones, `(*B, H, T)` each."""
+
+    of_lse: Array
+    of_delta: Array
+
+
+def _due_to_amx(lse: Array, by_vectors: _Remainders, by_amx: _Remainders) -> _Remainders:
+    """Return the part of the remainders by vectors that is rounding, and not due to a sink or to other keys.
+
+    The size of a remainder does not tell: a sink with a weight of 0.1 % looks like rounding. So the forward pass is
+    repeated. If it gives the same log-sum-exp, what it leaves of delta is real. Other rows get no correction.
+    """
+    with plain_arithmetic():
+        fit_vectors, fit_amx = (is_lost_in_rounding(x.of_lse, lse) for x in (by_vectors, by_amx))
+        was_amx = fit_amx & (~fit_vectors | (np.abs(by_amx.of_delta) < np.abs(by_vectors.of_delta)))
+        of_delta = np.where(was_amx, by_vectors.of_delta - by_amx.of_delta, 0)
+        return _Remainders(np.where(fit_vectors | fit_amx, by_vectors.of_lse, 0), of_delta)
+
+
+def _remainders(kind: type[_SummingWorker], engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> _Remainders:
+    """Return the remainders of the weights that a kind of worker computes."""
+    xp, results = namespace_of(lse=lse), InOrder[GradientResult](plan)
+    sums = zeros(xp, (*lse.shape, 2), lse.dtype, lse.device)
 
     def add(result: GradientResult) -> None:
         heads = () if result.task.heads is None else result.task.heads.of_queries
@@ -73,15 +100,15 @@ def _sums(engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> Array:
             for group, part in zip(result.task.query_groups, result.queries, strict=True):
                 sums[(*heads, ..., slice(group.start, group.stop), slice(None))] += part
 
-    kind = _CompiledSummingWorker if is_compiled(plan) else _SummingWorker
     summing = kind(worker.problem, worker.source, worker.differentiate, worker.scores, plan.grain)
     engine.run(plan, summing, lambda result: results.add(result, add))
     results.check_complete()
-    return sums
+    with plain_arithmetic():
+        return _Remainders(xp.log(sums[..., 0]), sums[..., 1] / sums[..., 0])
 
 
 class _SummingWorker(GradientWorker):
-    """A worker whose results have their contribution to `_sums` in place of dq, and nothing else."""
+    """A worker whose results have two sums for each row in place of dq: of weights, and of gradients of scores."""
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
         """See `GradientWorker.run`."""
@@ -132,14 +159,22 @@ class _SummingWorker(GradientWorker):
 class _CompiledSummingWorker(_SummingWorker):
     """The same by the compiled forward pass, which rounds as the backward pass does if it does not use AMX."""
 
+    may_use_amx = False
+
     def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
         rows, p = self.rows_of(task, bundle), self.problem
         if not sensitive_rows(rows.lse).any():
             return np.zeros((*rows.lse.shape, 2), rows.lse.dtype)
-        with without_amx():
+        with nullcontext() if self.may_use_amx else without_amx():
             part = attend_per_head(
                 attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p, self.scores), threads=threads,
                 block_bytes=second_pass_careful_bytes(self.grain.block_bytes), heads=task.heads,
             )  # fmt: skip
         weight = np.exp(part.lse - rows.lse + part.rest)
         return np.stack([weight, weight * (row_dots(rows.dout, part.out, weight.dtype) - rows.delta)], axis=-1)
+
+
+class _AmxSummingWorker(_CompiledSummingWorker):
+    """The same with AMX, as in the forward pass."""
+
+    may_use_amx = True

@@ -24,7 +24,7 @@ from cqs.tiler import Tiler
 from cqs.types import Array
 from cqs.worker import Worker
 
-__all__ = ["BYTES_PER_ROW", "RowsOf", "dummy_values", "has_rows", "is_coarse", "rounding_errors"]
+__all__ = ["BYTES_PER_ROW", "RowsOf", "dummy_values", "has_rows", "is_coarse", "is_lost_in_rounding", "rounding_errors"]
 
 RowsOf = Callable[[Array], Array]  # takes log-sum-exps, and returns which of them it chooses
 BYTES_PER_ROW = 80  # most that `rounding_errors` holds for each log-sum-exp beside its call of attention; 65 measured
@@ -35,6 +35,11 @@ _AT_ONCE = 1 << 16  # log-sum-exps that are looked at; budgets do not count temp
 def is_coarse(lse: Array) -> bool:
     """Whether there are `coarse_rows`."""
     return has_rows(coarse_rows, lse)
+
+
+def is_lost_in_rounding(errors: Array, lse: Array) -> Array:
+    """Return which log-sum-exps can have these rounding errors."""
+    return lse + _NEARLY * errors == lse
 
 
 def has_rows(rows_of: RowsOf, lse: Array) -> bool:
@@ -116,7 +121,7 @@ def rounding_errors(
     again, rest = computed(score_mod, sink_logits)
     with plain_arithmetic():
         rest = (again - lse) + rest  # another plan may round a near tie the other way
-        is_same = (again == lse) | (lse + _NEARLY * rest == lse)
+        is_same = (again == lse) | is_lost_in_rounding(rest, lse)
     return xp.where(coarse & is_same, rest, xp.zeros_like(rest))
 
 
