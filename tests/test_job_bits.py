@@ -1,12 +1,15 @@
 """Machines that share a job may have other threads and budgets, and its output has the same bits."""
 
 from pathlib import Path
+from tracemalloc import get_traced_memory
 
 import numpy as np
 import pytest
+from allocations import traced
 
 import cqs
 from cqs.engines import LocalEngine
+from cqs.errors import BudgetError
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 
@@ -18,3 +21,32 @@ def test_bits_are_the_same_under_any_budgets_and_threads(job: Path) -> None:
     cqs.work(x, x, x, job=job, memory="5 MiB", engine=LocalEngine(16), tasks=[1])
     cqs.work(x, x, x, job=job, memory="64 MiB", engine=LocalEngine(3))
     assert cqs.attention(x, x, x, job=job).tobytes() == cqs.attention(x, x, x, job=alone).tobytes()
+
+
+@pytest.mark.parametrize("kernel", ["auto", "numpy"])
+@pytest.mark.parametrize(("n", "workers"), [(200, 31), (1500, 13), (3000, 7)])
+@pytest.mark.parametrize(("first", "later"), [(None, "64 MiB"), ("64 MiB", None)])
+def test_only_some_runs_may_have_a_budget(
+    job: Path, first: str | None, later: str | None, n: int, workers: int, kernel: str
+) -> None:
+    x, alone = np.random.default_rng(0).standard_normal((2, n, 32), dtype=np.float32), job.with_name("alone.job")
+    for path, tasks in (alone, None), (job, [0]):
+        cqs.work(x, x, x, workers=workers, kernel=kernel, job=path, memory=first, tasks=tasks)
+    begun, resumed = (cqs.plan(x, x, x, job=job, memory=memory) for memory in (first, later))
+    assert list(resumed.tasks()) == list(begun.tasks())
+    assert cqs.Plan.from_json(resumed.to_json()) == resumed
+    assert cqs.attention(x, x, x, job=job, memory=later).tobytes() == cqs.attention(x, x, x, job=alone).tobytes()
+
+
+@pytest.mark.parametrize("kernel", ["auto", "numpy"])
+@pytest.mark.parametrize("is_staged", [False, True], ids=["arrays", "files"])
+def test_the_least_budget_holds_for_a_job_that_began_without_one(job: Path, is_staged: bool, kernel: str) -> None:
+    x = np.random.default_rng(0).standard_normal((4, 4000, 64), dtype=np.float32)
+    np.save(path := job.with_name("x.npy"), x)
+    inputs = [path if is_staged else x] * 3
+    cqs.work(*inputs, workers=13, kernel=kernel, job=job, tasks=[0])
+    with pytest.raises(BudgetError) as refusal:
+        cqs.plan(*inputs, job=job, memory=1)
+    with traced():
+        cqs.attention(*inputs, job=job, memory=refusal.value.least_bytes)
+        assert get_traced_memory()[1] <= refusal.value.least_bytes

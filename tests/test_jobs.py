@@ -290,7 +290,7 @@ def test_other_machines_may_have_other_threads_and_memory(job: Path) -> None:
     x = np.random.default_rng(0).standard_normal((4, 3000, 32), dtype=np.float32)
     cqs.work(x, x, x, workers=13, job=job, memory="5 MiB", engine=LocalEngine(1), tasks=[0])
     begun = cqs.plan(x, x, x, job=job)
-    assert begun.cut != cqs.plan(x, x, x, workers=13).cut  # because of the budget
+    assert begun.grain.block_bytes != cqs.plan(x, x, x, workers=13).grain.block_bytes  # because of the budget
     cqs.work(x, x, x, job=job, memory="5 MiB", engine=LocalEngine(16), tasks=[1])
     cqs.work(x, x, x, job=job, memory="64 MiB", engine=LocalEngine(3), tasks=[2])
     cqs.work(x, x, x, job=job, engine=LocalEngine(2), tasks=[3])

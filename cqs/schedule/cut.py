@@ -7,6 +7,8 @@ from cqs.schedule.settings import Grain
 
 __all__ = ["Cut"]
 
+_RARE = "stack", "is_bundled"
+
 
 @dataclass(frozen=True, slots=True)
 class Cut:
@@ -30,8 +32,8 @@ class Cut:
     grain: Grain
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the cut as plain JSON values. The `stack` of its grain is left out if there is none."""
-        grain = {name: x for name, x in asdict(self.grain).items() if x or name != "stack"}
+        """Return the cut as plain JSON values. Rare fields of its grain are left out unless they are set."""
+        grain = {name: x for name, x in asdict(self.grain).items() if x is not None or name not in _RARE}
         return asdict(self) | {"base": None if self.base is None else list(self.base), "grain": grain}
 
     @classmethod

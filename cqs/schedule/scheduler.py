@@ -174,8 +174,10 @@ class Scheduler:
             rule = f"be at most {MOST_MODULUS} for the strategy 'cqs', which has no cover for more"
             raise QuorumError.of("workers", rule, workers, f"take at most {MOST_MODULUS}")
         plan = self._fitting_plan(problem, strategies)
-        is_open = self.is_free and self.setting.keeps_results and not (self.setting.devices or self.setting.is_for_gpu)
-        return self._resumable(plan, strategies) if is_open else plan
+        if not self.setting.keeps_results or self.setting.devices or self.setting.is_for_gpu:
+            return plan
+        plan = self._resumable(plan, strategies) if self.is_free else plan
+        return replace(plan, grain=replace(plan.grain, is_bundled=plan.setting.memory is None))
 
     def _resumable(self, plan: Plan, strategies: tuple[str, ...]) -> Plan:
         """Return the plan of a `finer_cut`, unless that has fewer threads. Its sums may need a part of the budget."""

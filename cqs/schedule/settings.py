@@ -4,7 +4,7 @@ from dataclasses import asdict, dataclass, field
 from math import prod
 from typing import Any, Literal, Self
 
-from cqs.checks import whole_number
+from cqs.checks import true_or_false, whole_number
 from cqs.machine import available_cpus
 from cqs.problem import DTYPES, AttentionProblem
 from cqs.schedule.task import HeadBlock
@@ -50,6 +50,9 @@ class Grain:
     stack : int or None
         Most query heads in a block of gradients or maps on a GPU, each with scores of `block_bytes`. None means that
         only short heads share a block, within that size.
+    is_bundled : bool or None
+        Whether large strips share kernel calls, too; see `cqs.schedule.bundling.bundled_rows`. None means that they do
+        unless there is a memory budget. A job fixes it, since its runs may have different budgets.
     """
 
     kv_heads: int | None = None
@@ -60,12 +63,16 @@ class Grain:
     entries: int = 1
     gap: int | None = None
     stack: int | None = None
+    is_bundled: bool | None = None
 
     def __post_init__(self) -> None:
-        for name in self.__slots__:
+        remedy = "let `Scheduler` choose it"
+        if self.is_bundled is not None:
+            object.__setattr__(self, "is_bundled", true_or_false("is_bundled", self.is_bundled, remedy))
+        for name in ("kv_heads", "row_groups", "rows", "keys", "block_bytes", "entries", "gap", "stack"):
             value, least = getattr(self, name), {"block_bytes": _LEAST_BLOCK_BYTES, "gap": 0}.get(name, 1)
             if value is not None or name in ("block_bytes", "entries"):
-                object.__setattr__(self, name, whole_number(name, value, least, "let `Scheduler` choose it"))
+                object.__setattr__(self, name, whole_number(name, value, least, remedy))
 
     @property
     def is_streamed(self) -> bool:
@@ -91,8 +98,8 @@ class Grain:
 class Setting:
     """The resources and options that a plan runs with.
 
-    They determine the peak memory of a call. Only the kernel, and whether there is a memory budget, can change the last
-    bits of the result.
+    They determine the peak memory of a call. Only the kernel can change the last bits of the result, and whether there
+    is a memory budget if the grain leaves `is_bundled` open.
 
     Parameters
     ----------
