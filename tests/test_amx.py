@@ -205,3 +205,12 @@ def test_threads_do_not_change_bits() -> None:
     one, two = (attend(q, [KeyChunk(k, v)], scale=0.125, threads=n) for n in (1, 2))
     np.testing.assert_array_equal(one.out, two.out)
     np.testing.assert_array_equal(one.lse, two.lse)
+
+
+@needs_amx
+@pytest.mark.parametrize("block_bytes", [100 << 10, 128 << 10, 200 << 10, 256 << 10])
+def test_small_blocks_have_the_tiles_of_large_ones(block_bytes: int) -> None:
+    q, k, v = (np.random.default_rng(n).standard_normal((1, n, 32), np.float32) for n in (64, 1000, 1000))
+    small, large = (numba.attend(q, [KeyChunk(k, v)], scale=0.2, block_bytes=n).out for n in (block_bytes, 2 << 20))
+    assert_exact(small, q, k, v, scale=0.2)
+    np.testing.assert_array_equal(small, large)

@@ -20,7 +20,7 @@ from cqs.kernels.numba.seen import MOST_KEYS, BlockTables
 from cqs.kernels.numba.tables import heads_together
 from cqs.kernels.region import Region
 from cqs.masks import And, Causal, KeyLengths, Mask, NoMask, Not, SlidingWindow
-from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, MOST_ITEMS, PANEL, NumbaBlock, numba_block
+from cqs.schedule.block_sizes import LEAST_SPLIT_LANES, MOST_ITEMS, PANEL, TILE_KEYS, NumbaBlock, numba_block
 from cqs.schedule.call_shape import CallShape
 from cqs.types import Integers
 
@@ -76,6 +76,12 @@ class CallCut:
     def is_split(self) -> bool:
         """Whether AMX is used."""
         return self.pieces > 0 and self.block.lanes >= LEAST_SPLIT_LANES
+
+    @property
+    def keys_at_a_time(self) -> int:
+        """Number of keys that are read together. For AMX they fill whole tiles, which are then those of any block."""
+        keys = self.block.keys
+        return keys - keys % TILE_KEYS if self.is_split and TILE_KEYS < keys < self.shape.n_keys else keys
 
     @lazy_property
     def blocks(self) -> list[range]:

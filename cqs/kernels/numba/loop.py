@@ -62,7 +62,7 @@ class Loop(NamedTuple):
         """Return the loop for scores and sums of this dtype, for which Numba must work."""
         loops, (of_queries, natural) = compiled("loops", dtype), natural_factors(scale, dtype)
         assert loops is not None
-        variation, real, block = cut.variation, REALS[dtype], (cut.block.lanes, cut.block.keys)
+        variation, real, block = cut.variation, REALS[dtype], (cut.block.lanes, cut.keys_at_a_time)
         changes = variation.changes(natural)
         # changed scores include the scale already, which `weight_of` tells by log2(e)
         of_scores = (real(log2(e)), real(1)) if changes.are_made else (factors(scale, dtype)[1], natural)
