@@ -38,6 +38,18 @@ def test_only_some_runs_may_have_a_budget(
     assert cqs.attention(x, x, x, job=job, memory=later).tobytes() == cqs.attention(x, x, x, job=alone).tobytes()
 
 
+def test_merging_needs_no_room_for_bundles(job: Path) -> None:
+    x, least = np.random.default_rng(0).standard_normal((1, 4000, 16), dtype=np.float32), []
+    for path, memory in (job, None), (job.with_name("other.job"), "1 GiB"):
+        cqs.work(x, x, x, workers=13, job=path, memory=memory)
+        with pytest.raises(BudgetError) as refusal:
+            cqs.plan(x, x, x, job=path, memory=1)
+        least.append(refusal.value.least_bytes)
+        merged = cqs.attention(x, x, x, job=path, memory=least[-1])
+        assert merged.tobytes() == cqs.attention(x, x, x, job=path).tobytes()
+    assert least[0] == least[1]
+
+
 @pytest.mark.parametrize("kernel", ["auto", "numpy"])
 @pytest.mark.parametrize("is_staged", [False, True], ids=["arrays", "files"])
 def test_the_least_budget_holds_for_a_job_that_began_without_one(job: Path, is_staged: bool, kernel: str) -> None:

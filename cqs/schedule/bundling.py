@@ -34,7 +34,7 @@ def bundled_rows(problem: AttentionProblem, grain: Grain, setting: Setting) -> i
     grain says otherwise.
     """
     is_bundled = setting.memory is None if grain.is_bundled is None else grain.is_bundled
-    if not setting.has_own_threads or not is_bundled:
+    if not setting.has_own_threads or not is_bundled or setting.only_merges:
         return None
     n_heads = prod(largest_block(problem, grain)) * (problem.n_heads // problem.n_kv_heads)
     row = n_heads * problem.width * problem.itemsize

@@ -67,11 +67,11 @@ class Grain:
 
     def __post_init__(self) -> None:
         remedy = "let `Scheduler` choose it"
-        if self.is_bundled is not None:
-            object.__setattr__(self, "is_bundled", true_or_false("is_bundled", self.is_bundled, remedy))
-        for name in ("kv_heads", "row_groups", "rows", "keys", "block_bytes", "entries", "gap", "stack"):
+        for name in self.__slots__:
             value, least = getattr(self, name), {"block_bytes": _LEAST_BLOCK_BYTES, "gap": 0}.get(name, 1)
-            if value is not None or name in ("block_bytes", "entries"):
+            if value is not None and name == "is_bundled":
+                object.__setattr__(self, name, true_or_false(name, value, remedy))
+            elif value is not None or name in ("block_bytes", "entries"):
                 object.__setattr__(self, name, whole_number(name, value, least, remedy))
 
     @property
