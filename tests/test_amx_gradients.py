@@ -90,7 +90,36 @@ def test_parts_of_the_keys_are_not_normalised() -> None:
     assert np.linalg.norm(sum(parts) - exact) <= 4 * np.linalg.norm(dq_by_formula(*arrays, True, 1) - exact)
 
 
-@pytest.mark.parametrize(("n", "width"), [(700, 64), (20_000, 2)])
+@pytest.mark.usefixtures("other_rounding")
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("first", [128, 250])
+def test_other_keys_that_weigh_as_much_as_amx_rounds_are_not_taken_for_that(
+    first: int, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arrays = dout, q, k, v = np.random.default_rng(seed).standard_normal((4, 2, 256, 64), np.float32)
+    q[..., [3, 17]] += 30
+    k[..., [3, 17]] += 3200
+    results, exact = forward(q, k, v, slice(None)), dq_by_formula(*arrays.astype(np.float64), True, 1)
+
+    def error() -> float:
+        parts = (cqs.attention_backward(dout, q, k[:, x], v[:, x], *results) for x in np.s_[:first, first:])
+        return float(np.linalg.norm(sum(part.dq for part in parts) - exact))
+
+    with_amx = error()
+    monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: False)
+    with without_amx():
+        assert with_amx <= 1.5 * error()
+
+
+@pytest.mark.usefixtures("other_rounding")
+def test_the_weight_of_a_single_key_is_1() -> None:
+    q, k = (100 * np.random.default_rng(n).standard_normal((1, n, 64), np.float32) for n in (100, 40))
+    v, dout = np.random.default_rng(0).standard_normal((1, 40, 100), np.float32), np.eye(100, dtype=np.float32)[None]
+    weights = cqs.attention_backward(dout, q, k, v, *forward(q, k, v)).dv
+    np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("n", "width"), [(700, 64), (20_000, 1), (20_000, 4)])
 def test_the_second_pass_stays_within_a_budget(n: int, width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
     arrays = _, q, k, v = np.random.default_rng(0).standard_normal((4, 2, n, width), np.float32)

@@ -152,8 +152,8 @@ def attention_backward(
         merged. By default 0.
     is_complete : bool
         Whether `lse` is that of these keys alone, without keys of another call or sink logits beyond ±100. Weights of
-        large scores can then be normalised again. That makes dq far more accurate by array code, if keys have a large
-        offset in common. With AMX it saves a pass, and reaches more rows.
+        large scores can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys
+        have a large offset in common. With AMX, such rows are otherwise looked for in a further pass, which may fail.
     check_weights : bool
         Whether to look for signs that `lse` was computed with other options; see Warns.
     workers : int, optional

@@ -56,7 +56,7 @@ def corrected(
     try:
         if not rounds_alike and (is_complete or has_amx) and has_rows(sensitive_rows, lse):
             smaller, rest = plan_for(has_rest=True), rest_of(lambda x: coarse_rows(x) & ~sensitive_rows(x))
-            return Corrected(smaller, *normalised(engine, smaller, worker, lse, dlse, rest, is_complete))
+            return Corrected(smaller, *normalised(engine, smaller, worker, lse, dlse, rest, is_complete=is_complete))
         if is_by_vectors and dlse is not None and dlse.any():  # graphs give zeros for none
             smaller = plan_for(has_rest=True)
             return Corrected(smaller, dlse, errors_in(lambda x: coarse_rows(x) | (large_rows(x) & (dlse != 0))))

@@ -8,6 +8,7 @@ weights are first computed as the backward pass will round them, and both their 
 
 from collections.abc import Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,9 +33,13 @@ from cqs.kernels.stacked_on_gpu import regions_beside
 from cqs.schedule import Bundle, Plan, Task
 from cqs.schedule.block_sizes import blockwise_block, second_pass_careful_bytes
 from cqs.second_pass.lse_rounding import is_lost_in_rounding
+from cqs.sources.source import read_group
 from cqs.types import Array
 
 __all__ = ["is_compiled", "normalised", "sensitive_rows"]
+
+_COLUMNS = 4  # of the output that are compared; a single one would often fit by chance
+_CLOSER = 8  # how many times closer than vectors AMX has to come to them
 
 
 def sensitive_rows(lse: Array) -> Array:
@@ -50,19 +55,21 @@ def is_compiled(plan: Plan) -> bool:
 
 def normalised(
     engine: Engine, plan: Plan, worker: GradientWorker, lse: Array, dlse: Array | None, rest: Array | None,
-    is_complete: bool,
+    *, is_complete: bool,
 ) -> tuple[Array, Array]:  # fmt: skip
     """Return `dlse` and `rest` of a `GradientSource`, corrected in `sensitive_rows`. The worker's source has neither.
 
     It takes 2 T S (D + E) operations for each head, if all rows are sensitive. Unless the log-sum-exps are known to be
     those of the worker's keys alone, the plan must be for compiled loops, and a second pass follows: `_due_to_amx`.
     """
-    kind = _CompiledSummingWorker if is_compiled(plan) else _SummingWorker
-    xp, found = namespace_of(lse=lse), _remainders(kind, engine, plan, worker, lse)
-    if not is_complete:
-        found = _due_to_amx(lse, found, _remainders(_AmxSummingWorker, engine, plan, worker, lse))
+    xp, by = namespace_of(lse=lse), partial(_remainders, engine, plan, worker, lse)
+    if is_complete:
+        found = by(_CompiledSummingWorker if is_compiled(plan) else _SummingWorker)
+    else:
+        assert is_compiled(plan)
+        found = _due_to_amx(lse, by(_ComparingWorker), by(_AmxComparingWorker))
     with plain_arithmetic():
-        (of_lse, of_delta), nothing = found, xp.zeros_like(lse)
+        (of_lse, of_delta, *_), nothing = found, xp.zeros_like(lse)
         is_mended = sensitive_rows(lse) & xp.isfinite(of_lse)
         of_delta = xp.where(is_mended & xp.isfinite(of_delta), of_delta, nothing)
         dlse = -of_delta if dlse is None else dlse - of_delta  # the source subtracts it from delta
@@ -70,29 +77,36 @@ def normalised(
 
 
 class _Remainders(NamedTuple):
-    """By how much the log-sum-exp and delta of recomputed weights exceed the given ones, `(*B, H, T)` each."""
+    """How the results of recomputed weights differ from the given ones, `(*B, H, T)` each."""
 
     of_lse: Array
     of_delta: Array
+    stretch: Array  # of the first `_COLUMNS` numbers of the output along the given ones, relative to them
+    turn: Array  # the same across the given ones. Both are 0 unless the worker compares outputs
 
 
 def _due_to_amx(lse: Array, by_vectors: _Remainders, by_amx: _Remainders) -> _Remainders:
     """Return the part of the remainders by vectors that is rounding, and not due to a sink or to other keys.
 
     The size of a remainder does not tell: a sink with a weight of 0.1 % looks like rounding. So the forward pass is
-    repeated. If it gives the same log-sum-exp, what it leaves of delta is real. Other rows get no correction.
+    repeated. Even its log-sum-exp may fit by chance, if other keys weigh as much as AMX rounds. But then the direction
+    of its output, which no sink changes, is no closer to the given one than that of vectors.
     """
     with plain_arithmetic():
         fit_vectors, fit_amx = (is_lost_in_rounding(x.of_lse, lse) for x in (by_vectors, by_amx))
-        was_amx = fit_amx & (~fit_vectors | (np.abs(by_amx.of_delta) < np.abs(by_vectors.of_delta)))
+        was_amx = fit_amx & (_CLOSER * np.maximum(by_amx.turn, np.finfo(lse.dtype).eps) < by_vectors.turn)
         of_delta = np.where(was_amx, by_vectors.of_delta - by_amx.of_delta, 0)
-        return _Remainders(np.where(fit_vectors | fit_amx, by_vectors.of_lse, 0), of_delta)
+        # if a single key has all weight, both outputs are the same; other keys would have moved it by their weight
+        is_alone = fit_amx & (_CLOSER * (by_amx.stretch + by_amx.turn) < np.abs(by_vectors.of_lse))
+        is_rounding = fit_vectors | was_amx | is_alone
+        of_lse = np.where(is_rounding, by_vectors.of_lse, np.where(fit_amx, by_amx.of_lse, 0))
+        return by_vectors._replace(of_lse=of_lse, of_delta=of_delta)
 
 
-def _remainders(kind: type[_SummingWorker], engine: Any, plan: Plan, worker: GradientWorker, lse: Array) -> _Remainders:
+def _remainders(engine: Any, plan: Plan, worker: GradientWorker, lse: Array, kind: type[_SummingWorker]) -> _Remainders:
     """Return the remainders of the weights that a kind of worker computes."""
     xp, results = namespace_of(lse=lse), InOrder[GradientResult](plan)
-    sums = zeros(xp, (*lse.shape, 2), lse.dtype, lse.device)
+    sums = zeros(xp, (*lse.shape, kind.n_sums), lse.dtype, lse.device)
 
     def add(result: GradientResult) -> None:
         heads = () if result.task.heads is None else result.task.heads.of_queries
@@ -104,11 +118,15 @@ def _remainders(kind: type[_SummingWorker], engine: Any, plan: Plan, worker: Gra
     engine.run(plan, summing, lambda result: results.add(result, add))
     results.check_complete()
     with plain_arithmetic():
-        return _Remainders(xp.log(sums[..., 0]), sums[..., 1] / sums[..., 0])
+        end = min(3, sums.shape[-1])
+        stretch, turn = (xp.sum(xp.abs(x), axis=-1) for x in (sums[..., 2:end], sums[..., end:]))
+        return _Remainders(xp.log(sums[..., 0]), sums[..., 1] / sums[..., 0], stretch, turn)
 
 
 class _SummingWorker(GradientWorker):
     """A worker whose results have two sums for each row in place of dq: of weights, and of gradients of scores."""
+
+    n_sums = 2
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
         """See `GradientWorker.run`."""
@@ -163,18 +181,43 @@ class _CompiledSummingWorker(_SummingWorker):
 
     def _of_bundle(self, task: Task, bundle: Bundle, chunks: list[KeyChunk], threads: int) -> Array:
         rows, p = self.rows_of(task, bundle), self.problem
+        sums = np.zeros((*rows.lse.shape, self.n_sums), rows.lse.dtype)
         if not sensitive_rows(rows.lse).any():
-            return np.zeros((*rows.lse.shape, 2), rows.lse.dtype)
+            return sums
         with nullcontext() if self.may_use_amx else without_amx():
             part = attend_per_head(
                 attend, rows.q, chunks, scale=p.scale, region=Region.of(bundle, p, self.scores), threads=threads,
                 block_bytes=second_pass_careful_bytes(self.grain.block_bytes), heads=task.heads,
             )  # fmt: skip
-        weight = np.exp(part.lse - rows.lse + part.rest)
-        return np.stack([weight, weight * (row_dots(rows.dout, part.out, weight.dtype) - rows.delta)], axis=-1)
+        sums[..., 0], sums[..., 1] = 1, row_dots(rows.dout, part.out, sums.dtype) - rows.delta
+        self._compare(task, bundle, part.out, sums[..., 2:])
+        sums *= np.exp(part.lse - rows.lse + part.rest)[..., None]
+        return sums
+
+    def _compare(self, task: Task, bundle: Bundle, out: Array, into: Array) -> None:
+        """Write the terms of further sums, given the output of a bundle."""
 
 
-class _AmxSummingWorker(_CompiledSummingWorker):
+class _ComparingWorker(_CompiledSummingWorker):
+    """The same, with sums of how the output deviates from the given one: one along that, and then what is left."""
+
+    n_sums = 3 + _COLUMNS
+
+    def _compare(self, task: Task, bundle: Bundle, out: Array, into: Array) -> None:
+        heads, n = None if task.heads is None else task.heads.of_queries, min(_COLUMNS, out.shape[-1])
+        for strip, rows in zip(bundle.strips, bundle.rows, strict=True):
+            given = read_group("out", self.source.out, heads, strip.query)[..., :n].astype(out.dtype)
+            along, left = into[..., rows.start : rows.stop, :1], into[..., rows.start : rows.stop, 1 : 1 + n]
+            length = np.maximum(np.hypot.reduce(given, axis=-1, keepdims=True), np.finfo(out.dtype).tiny)
+            np.subtract(out[..., rows.start : rows.stop, :n], given, out=left)
+            left /= length
+            given /= length
+            along[..., 0] = np.vecdot(left, given)
+            given *= along
+            left -= given
+
+
+class _AmxComparingWorker(_ComparingWorker):
     """The same with AMX, as in the forward pass."""
 
     may_use_amx = True
