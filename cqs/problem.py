@@ -2,6 +2,7 @@
 
 import math
 import operator
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from types import SimpleNamespace
@@ -226,7 +227,7 @@ class AttentionProblem:
         return values | {"batch": list(self.batch), "mask": self.mask.to_dict()}
 
     @classmethod
-    def from_dict(cls, values: dict[str, Any]) -> Self:
+    def from_dict(cls, values: Mapping[str, Any]) -> Self:
         """Read what `to_dict` wrote."""
         problem = cls(**{**values, "batch": tuple(values["batch"]), "mask": mask_from_dict(values["mask"])})
         _check_fields(values["mask"], problem.mask.to_dict())
@@ -237,13 +238,13 @@ class AttentionProblem:
         return replace(problem, scale=_checked_scale(problem.scale, problem.width), mask=mask)
 
 
-def _check_fields(given: dict[str, Any], complete: dict[str, Any]) -> None:
+def _check_fields(given: Mapping[str, Any], complete: dict[str, Any]) -> None:
     """Refuse the values of a mask if some are missing. With defaults instead, it could be another mask."""
     for name, value in complete.items():
         if name not in given:
             rule, remedy = f"have all fields of `{complete['kind']}`", "write the plan again by `Plan.to_json`"
             raise OptionError.of("mask", rule, f"no `{name}`", remedy)
-        if isinstance(given[name], dict):
+        if isinstance(given[name], Mapping):
             _check_fields(given[name], value)
 
 

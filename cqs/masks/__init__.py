@@ -1,5 +1,6 @@
 """Masks, which define the keys that each query sees. They answer for rectangles, and combine with `&`, `|` and `~`."""
 
+from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
@@ -59,10 +60,10 @@ def is_json(mask: Mask) -> bool:
     return all(is_json(part) for part in parts if isinstance(part, Mask))
 
 
-def mask_from_dict(values: dict[str, Any]) -> Mask:
+def mask_from_dict(values: Mapping[str, Any]) -> Mask:
     """Return the mask from the values of `Mask.to_dict`."""
     fields = dict(values)
     kind = fields.pop("kind", None)
     if kind not in _KINDS:
         raise OptionError.of("mask", f"be one of {', '.join(_KINDS)}", repr(kind), "was it written by a newer cqs?")
-    return _KINDS[kind](**{name: mask_from_dict(v) if isinstance(v, dict) else v for name, v in fields.items()})
+    return _KINDS[kind](**{name: mask_from_dict(v) if isinstance(v, Mapping) else v for name, v in fields.items()})
