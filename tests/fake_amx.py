@@ -3,7 +3,8 @@
     PYTHONPATH=tests pytest -p fake_amx tests/test_amx.py
 
 Only the instructions for tiles are replaced, by loops that follow Intel's manual. They round after each product, which
-hardware need not do, and say nothing about speed. The code has a cache of its own; other processes do not use it.
+hardware need not do, and say nothing about speed. The code has a cache of its own; other processes do not use it,
+so tests that compare their bits fail, unless a `sitecustomize.py` on the path imports this file.
 """
 
 from pathlib import Path
@@ -80,5 +81,10 @@ def emit(builder, name, registers=(), place=None, row_bytes=None):
     convention.call_function(builder, function, *signature, operands)
 
 
-amx._emit, amx.has_amx = emit, lambda: True
+def has_amx():
+    """Replace `amx.has_amx`."""
+    return True
+
+
+amx._emit, amx.has_amx = emit, has_amx
 vectors.HAS_AMX_TILES = decorators.HAS_AMX_TILES = True  # for the files that are imported later
