@@ -119,7 +119,10 @@ def test_the_weight_of_a_single_key_is_1() -> None:
     np.testing.assert_allclose(weights.sum(axis=1), 1, rtol=1e-5)
 
 
-@pytest.mark.parametrize(("n", "width"), [(700, 64), (20_000, 1), (20_000, 4)])
+@pytest.mark.parametrize(
+    ("n", "width"),
+    [(200, 4), *(pytest.param(*x, marks=pytest.mark.lengthy) for x in [(700, 64), (20_000, 1), (20_000, 4)])],
+)
 def test_the_second_pass_stays_within_a_budget(n: int, width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
     arrays = _, q, k, v = np.random.default_rng(0).standard_normal((4, 2, n, width), np.float32)
