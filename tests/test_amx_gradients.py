@@ -32,7 +32,7 @@ def other_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
             return kernel.attend(q, chunks, **options)
 
     monkeypatch.setattr("cqs.backward.large_scores.uses_amx", lambda dtype: True)
-    monkeypatch.setattr("cqs.backward.normalising.attend", attend)
+    monkeypatch.setattr("cqs.backward.row_sums.attend", attend)
 
 
 @without_amx()

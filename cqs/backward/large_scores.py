@@ -4,7 +4,8 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from cqs.backward.normalising import is_compiled, normalised, sensitive_rows
+from cqs.backward.normalising import is_compiled, normalised
+from cqs.backward.row_sums import sensitive_rows
 from cqs.backward.worker import GradientWorker
 from cqs.engines import Engine
 from cqs.errors import BudgetError
