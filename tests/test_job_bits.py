@@ -9,7 +9,8 @@ from allocations import traced
 
 import cqs
 from cqs.engines import LocalEngine
-from cqs.errors import BudgetError
+from cqs.errors import BudgetError, OptionError
+from cqs.schedule import Grain
 
 pytestmark = pytest.mark.usefixtures("nothing_is_left_behind")
 
@@ -36,6 +37,11 @@ def test_only_some_runs_may_have_a_budget(
     assert list(resumed.tasks()) == list(begun.tasks())
     assert cqs.Plan.from_json(resumed.to_json()) == resumed
     assert cqs.attention(x, x, x, job=job, memory=later).tobytes() == cqs.attention(x, x, x, job=alone).tobytes()
+
+
+def test_the_choice_of_bundles_is_true_or_false() -> None:
+    with pytest.raises(OptionError, match="`has_large_bundles` must be True or False"):
+        Grain(has_large_bundles=1)
 
 
 def test_merging_needs_no_room_for_bundles(job: Path) -> None:

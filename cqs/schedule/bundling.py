@@ -30,11 +30,11 @@ def bundled_rows(problem: AttentionProblem, grain: Grain, setting: Setting) -> i
 
     The kernels for NumPy arrays skip tiles that the task does not own, and copy keys side by side once per call. They
     therefore get the strips of a task in few calls, as long as the queries, which are also copied, do not take much
-    memory. Under a memory budget calls stay small, because memory is better spent on larger groups, unless the
-    grain says otherwise.
+    memory. Under a memory budget calls stay small, because memory is better spent on larger groups. The grain of a
+    job keeps the choice of its first run. A run that only merges makes no calls, and needs no room for large ones.
     """
-    is_bundled = setting.memory is None if grain.is_bundled is None else grain.is_bundled
-    if not setting.has_own_threads or not is_bundled or setting.only_merges:
+    are_large = setting.memory is None if grain.has_large_bundles is None else grain.has_large_bundles
+    if not setting.has_own_threads or not are_large or setting.only_merges:
         return None
     n_heads = prod(largest_block(problem, grain)) * (problem.n_heads // problem.n_kv_heads)
     row = n_heads * problem.width * problem.itemsize

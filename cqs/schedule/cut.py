@@ -7,7 +7,7 @@ from cqs.schedule.settings import Grain
 
 __all__ = ["Cut"]
 
-_RARE = "stack", "is_bundled"
+_RARE = "stack", "has_large_bundles"
 
 
 @dataclass(frozen=True, slots=True)

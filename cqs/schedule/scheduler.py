@@ -177,7 +177,7 @@ class Scheduler:
         if not self.setting.keeps_results or self.setting.devices or self.setting.is_for_gpu:
             return plan
         plan = self._resumable(plan, strategies) if self.is_free else plan
-        return replace(plan, grain=replace(plan.grain, is_bundled=plan.setting.memory is None))
+        return replace(plan, grain=replace(plan.grain, has_large_bundles=plan.setting.memory is None))
 
     def _resumable(self, plan: Plan, strategies: tuple[str, ...]) -> Plan:
         """Return the plan of a `finer_cut`, unless that has fewer threads. Its sums may need a part of the budget."""

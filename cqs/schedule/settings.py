@@ -50,7 +50,7 @@ class Grain:
     stack : int or None
         Most query heads in a block of gradients or maps on a GPU, each with scores of `block_bytes`. None means that
         only short heads share a block, within that size.
-    is_bundled : bool or None
+    has_large_bundles : bool or None
         Whether large strips share kernel calls, too; see `cqs.schedule.bundling.bundled_rows`. None means that they do
         unless there is a memory budget. A job fixes it, since its runs may have different budgets.
     """
@@ -63,13 +63,13 @@ class Grain:
     entries: int = 1
     gap: int | None = None
     stack: int | None = None
-    is_bundled: bool | None = None
+    has_large_bundles: bool | None = None
 
     def __post_init__(self) -> None:
         remedy = "let `Scheduler` choose it"
         for name in self.__slots__:
             value, least = getattr(self, name), {"block_bytes": _LEAST_BLOCK_BYTES, "gap": 0}.get(name, 1)
-            if value is not None and name == "is_bundled":
+            if value is not None and name == "has_large_bundles":
                 object.__setattr__(self, name, true_or_false(name, value, remedy))
             elif value is not None or name in ("block_bytes", "entries"):
                 object.__setattr__(self, name, whole_number(name, value, least, remedy))
@@ -98,8 +98,8 @@ class Grain:
 class Setting:
     """The resources and options that a plan runs with.
 
-    They determine the peak memory of a call. Only the kernel can change the last bits of the result, and whether there
-    is a memory budget if the grain leaves `is_bundled` open.
+    They determine the peak memory of a call. Two of them can change the last bits of the result: the kernel, and,
+    unless the grain fixes `has_large_bundles`, whether there is a memory budget.
 
     Parameters
     ----------
