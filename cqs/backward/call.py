@@ -153,7 +153,7 @@ def attention_backward(
     is_complete : bool
         Whether `lse` is that of these keys alone, without keys of another call or sink logits beyond ±100. Weights of
         large scores can then be normalised again. That makes dq far more accurate by array code or with AMX, if keys
-        have a large offset in common. With AMX, such rows are otherwise looked for in a further pass, which may fail.
+        have a large offset in common. Without it, AMX takes a further pass, and corrects only some of those rows.
     check_weights : bool
         Whether to look for signs that `lse` was computed with other options; see Warns.
     workers : int, optional
