@@ -44,8 +44,9 @@ def test_the_choice_of_bundles_is_true_or_false() -> None:
         Grain(has_large_bundles=1)
 
 
-def test_merging_needs_no_room_for_bundles(job: Path) -> None:
-    x, least = np.random.default_rng(0).standard_normal((1, 4000, 16), dtype=np.float32), []
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_merging_needs_no_room_for_bundles(job: Path, dtype: str) -> None:
+    x, least = np.random.default_rng(0).standard_normal((1, 4000, 16), dtype=np.float32).astype(dtype), []
     for path, memory in (job, None), (job.with_name("other.job"), "1 GiB"):
         cqs.work(x, x, x, workers=13, job=path, memory=memory)
         with pytest.raises(BudgetError) as refusal:
