@@ -2,6 +2,7 @@
 
 import errno
 import io
+import json
 import shutil
 import signal
 from pathlib import Path
@@ -18,6 +19,7 @@ from cqs.engines import LocalEngine
 from cqs.errors import OptionError, SourceError
 from cqs.events import Event, TaskDone
 from cqs.jobs import JobDirectory, records
+from cqs.jobs.manifest import _hash
 from cqs.sources.unfinished import hold
 from cqs.testing import assert_exact
 from cqs.worker import Worker
@@ -126,6 +128,22 @@ def test_a_manifest_that_cannot_be_read_is_refused(qkv: Arrays, job: Path, manif
         (job / "job.json").write_text(manifest)
     with pytest.raises(cqs.errors.OptionError, match=rf"`job` must have a job\.json that can be read, .*{message}"):
         cqs.attention(*qkv, job=job)
+
+
+@pytest.mark.parametrize("novelty", ["format", "value", "value of the grain"])
+def test_a_job_of_another_version_is_not_said_to_be_removed(qkv: Arrays, job: Path, novelty: str) -> None:
+    cqs.work(*qkv, job=job, workers=7, tasks=[0])
+    values = json.loads((job / "job.json").read_text())
+    del values["sha256"]
+    if novelty == "format":
+        values["format"] = "cqs.job/99"
+    else:
+        (values if novelty == "value" else values["cut"]["grain"])["novel"] = True
+    (job / "job.json").write_text(json.dumps(values | {"sha256": _hash(values)}))
+    with pytest.raises(OptionError, match=r"(job/99|novel).*finish it with the version of cqs that began") as refusal:
+        cqs.attention(*qkv, job=job)
+    assert "remove the" not in str(refusal.value)
+    assert len(list((job / "results").iterdir())) == 1
 
 
 def test_a_manifest_that_was_edited_is_refused(qkv: Arrays, job: Path) -> None:

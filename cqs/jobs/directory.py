@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cqs.errors import OptionError, OutputError
-from cqs.jobs.manifest import Manifest
+from cqs.jobs.manifest import Manifest, OtherVersionError
 from cqs.jobs.records import is_whole, read_result, write_result
 from cqs.schedule import Task
 from cqs.sources.files import free_bytes, is_there, refresh, refuse_url, size_of
@@ -95,13 +95,13 @@ class JobDirectory:
             return Manifest.from_json(text)
         except FileNotFoundError, NotADirectoryError:
             return None
-        except (ValueError, OSError) as error:
-            reason = getattr(error, "strerror", None) or error
-            remedy = "choose another name, or remove the directory if it holds nothing but a job"
-            remedy = remedy if isinstance(error, ValueError) else "check the disk and your permissions, and run again"
-            raise OptionError.of(
-                "job", f"have a {MANIFEST} that can be read", f"{self.path}: {reason}", remedy
-            ) from None
+        except OtherVersionError as error:
+            reason, remedy = str(error), "finish it with the version of cqs that began it, or choose another name"
+        except ValueError as error:
+            reason, remedy = str(error), "choose another name, or remove the directory if it holds nothing but a job"
+        except OSError as error:
+            reason, remedy = error.strerror or str(error), "check the disk and your permissions, and run again"
+        raise OptionError.of("job", f"have a {MANIFEST} that can be read", f"{self.path}: {reason}", remedy)
 
     def create(self, manifest: Manifest) -> Manifest:
         """Write the manifest, unless there is one already, and return the manifest in the directory.

@@ -8,10 +8,15 @@ from typing import Any, Self
 from cqs.errors import CQSError
 from cqs.schedule.cut import Cut
 
-__all__ = ["Manifest"]
+__all__ = ["Manifest", "OtherVersionError"]
 
-_FORMAT = "cqs.job/6"  # must change if plans cut differently, or if the format of results changes
+_KIND = "cqs.job/"
+_FORMAT = f"{_KIND}6"  # must change if plans cut differently, or if the format of results changes
 _CHECK = "sha256"  # name of the hash of all other values
+
+
+class OtherVersionError(ValueError):
+    """A manifest seems undamaged, but another version of cqs wrote it. That version can still finish the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,18 +65,31 @@ class Manifest:
 
         Raises
         ------
+        OtherVersionError
+            If the text is a manifest in another format, or has values that this version does not know.
         ValueError
             If the text is not a valid manifest. The message says why.
         """
+        values = _checked_values(text)
         try:
-            values = dict(json.loads(text))
-            if values.pop("format", None) != _FORMAT:
-                raise ValueError(f"it is not in the format {_FORMAT}")
-            if values.pop(_CHECK) != _hash({"format": _FORMAT} | values):  # results belong to the values as written
-                raise ValueError("it was changed after it was written")
             return cls(**{**values, "cut": Cut.from_dict(values["cut"])})
-        except (CQSError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise ValueError(f"it was written by another cqs, or changed ({type(error).__name__}: {error})") from None
+        except (CQSError, KeyError, TypeError, AttributeError) as error:
+            raise OtherVersionError(f"it was written by another cqs ({type(error).__name__}: {error})") from None
+
+
+def _checked_values(text: str) -> dict[str, Any]:
+    """Return the values of a manifest, if it has this format and is as it was written."""
+    try:
+        values = dict(json.loads(text))
+        if (written := values.pop("format", None)) != _FORMAT:
+            if str(written).startswith(_KIND):
+                raise OtherVersionError(f"it is not in the format {_FORMAT}, but in {written}")
+            raise ValueError(f"it is not in the format {_FORMAT}")
+        if values.pop(_CHECK) != _hash({"format": _FORMAT} | values):  # results belong to the values as written
+            raise ValueError("it was changed after it was written")
+    except (KeyError, TypeError, RecursionError) as error:
+        raise ValueError(f"it is damaged ({type(error).__name__}: {error})") from None
+    return values
 
 
 def _hash(values: dict[str, Any]) -> str:
