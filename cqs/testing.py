@@ -120,7 +120,8 @@ def assert_exact(
     than `+ - * /`, comparisons, and NumPy's `where`, `minimum`, `maximum`, `exp`, `log` and `tanh`. If it adds large
     numbers, a correct float64 result may then fail. If the bias of one row cancels products in the millions, errors in
     other rows may go unnoticed. After ALiBi, the plain formula gives a `score_mod` float64, where kernels give it
-    float32. So if all keys of a row are far away, a correct float32 result may be refused narrowly.
+    float32. So if all keys of a row are far away, a correct float32 result may be refused narrowly. With few rows and
+    scores near 100, a few roundings decide the largest error, and a correct kernel is now and then refused by chance.
     """
     out, lse = as_numpy("out", out), None if lse is None else as_numpy("lse", lse)
     problem, rows = _problem_and_rows(
