@@ -10,8 +10,7 @@ from cqs.schedule.cut import Cut
 
 __all__ = ["Manifest", "OtherVersionError"]
 
-_KIND = "cqs.job/"
-_FORMAT = f"{_KIND}6"  # must change if plans cut differently, or if the format of results changes
+_FORMAT = "cqs.job/6"  # must change if plans cut differently, or if the format of results changes
 _CHECK = "sha256"  # name of the hash of all other values
 
 
@@ -82,7 +81,7 @@ def _checked_values(text: str) -> dict[str, Any]:
     try:
         values = dict(json.loads(text))
         if (written := values.pop("format", None)) != _FORMAT:
-            if str(written).startswith(_KIND):
+            if str(written).startswith("cqs.job/"):
                 raise OtherVersionError(f"it is not in the format {_FORMAT}, but in {written}")
             raise ValueError(f"it is not in the format {_FORMAT}")
         if values.pop(_CHECK) != _hash({"format": _FORMAT} | values):  # results belong to the values as written
