@@ -71,11 +71,15 @@ def test_the_least_budget_holds_for_a_job_that_began_without_one(job: Path, is_s
         assert get_traced_memory()[1] <= refusal.value.least_bytes
 
 
-def test_large_calls_with_wide_values_take_at_most_the_result_of_a_task_more(job: Path) -> None:
-    x, v, least = np.zeros((1, 20_000, 3), np.float32), np.zeros((1, 20_000, 256), np.float32), []
+@pytest.mark.parametrize(("n", "name", "least_share"), [(20_000, None, 0), (60_000, "out.npy", 0.5)])
+def test_large_calls_with_wide_values_take_at_most_the_result_of_a_task_more(
+    job: Path, n: int, name: str | None, least_share: float
+) -> None:
+    x, v, least = np.zeros((1, n, 3), np.float32), np.zeros((1, n, 256), np.float32), []
     for path, memory in (job, None), (job.with_name("other.job"), "1 GiB"):
         cqs.work(x, x, v, workers=13, job=path, memory=memory, tasks=[])
         with pytest.raises(BudgetError) as refusal:
-            cqs.plan(x, x, v, job=path, memory=1)
+            cqs.plan(x, x, v, job=path, out=name and job.with_name(name), memory=1)
         least.append(refusal.value.least_bytes)
-    assert 0 < least[0] - least[1] <= v.nbytes * 4 / 13  # a quorum has 4 of the 13 groups
+    result_bytes = v.nbytes * 4 / 13  # a quorum has 4 of the 13 groups
+    assert least_share * result_bytes < least[0] - least[1] <= result_bytes
