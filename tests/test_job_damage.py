@@ -65,8 +65,10 @@ def test_results_of_a_plan_with_another_balance_are_refused(job: Path, monkeypat
     layout[-1, ::2] = True
     cqs.attention(x, x, x, mask=cqs.masks.Blocks(layout, (2, 1)), workers=3, job=job)
     monkeypatch.setattr("cqs.masks.blocks._MOST_PADDING", 1000)  # as another version might
-    with pytest.raises(SourceError, match="has other tiles than its task"):
+    with pytest.raises(SourceError, match=r"npz has other tiles than its task.*finish the job with that") as caught:
         cqs.attention(x, x, x, mask=cqs.masks.Blocks(layout, (2, 1)), workers=3, job=job)
+    assert not any(word in str(caught.value) for word in ("damaged", "disk", "delete"))
+    assert kept(job) == [0, 1, 2]
 
 
 def test_results_of_other_tasks_and_other_jobs_are_none_of_this_one(job: Path) -> None:

@@ -25,7 +25,7 @@ from cqs.sources.files import reason_of
 from cqs.sources.unfinished import try_hold
 from cqs.worker import TaskResult
 
-__all__ = ["is_whole", "read_result", "write_result"]
+__all__ = ["OtherTilesError", "is_whole", "read_result", "write_result"]
 
 _ARRAYS = ("out", "lse", "rest")
 _TILES = "tiles.sha256"
@@ -34,6 +34,10 @@ _DAMAGED = (
     zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError, OverflowError, RuntimeError, SyntaxError,
     TokenError, TypeError, ValueError,
 )  # fmt: skip
+
+
+class OtherTilesError(SourceError):
+    """A result seems undamaged, but has other tiles than its task. The version of cqs that planned it can use it."""
 
 
 @delayed_interrupts()
@@ -83,6 +87,8 @@ def read_result(path: Path, owner: str, task: Task, changes_scores: bool) -> tup
 
     Raises
     ------
+    OtherTilesError
+        If the task was planned differently when its result was written.
     SourceError
         If the file is damaged, or belongs to another task or job.
     """
@@ -91,7 +97,9 @@ def read_result(path: Path, owner: str, task: Task, changes_scores: bool) -> tup
             if archive.comment != owner.encode():
                 raise ValueError("it is the result of another task, or of another job")
             if archive.read(_TILES) != _hash_of_tiles(task):
-                raise ValueError("it has other tiles than its task, as if another version of cqs had planned it")
+                remedy = "finish the job with that version, or choose another `job` to compute everything again"
+                reason = "has other tiles than its task, as if another version of cqs had planned it"
+                raise OtherTilesError(f"{path} {reason}; {remedy}")
             partial = Partial(*(_read(archive, name) for name in _ARRAYS))
         ends = list(accumulate((len(strip.query) for strip in task.strips), initial=0))
         shapes = partial.out.shape, partial.lse.shape, partial.rest.shape
@@ -99,6 +107,8 @@ def read_result(path: Path, owner: str, task: Task, changes_scores: bool) -> tup
             raise ValueError("shapes {}, {} and {}".format(*shapes))
         partials = tuple(partial.at(..., slice(a, b)) for a, b in pairwise(ends))
         return TaskResult(task, partials, changes_scores=changes_scores), path.stat().st_size
+    except OtherTilesError:
+        raise
     except (*_DAMAGED, OSError) as error:
         raise SourceError(f"{path} is damaged: {error}") from None
 

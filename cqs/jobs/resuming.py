@@ -12,6 +12,7 @@ from cqs.feeds import Feed
 from cqs.jobs.directory import JobDirectory
 from cqs.jobs.job import Job
 from cqs.jobs.manifest import Manifest
+from cqs.jobs.records import OtherTilesError
 from cqs.locks import new_lock
 from cqs.schedule import Plan, Task
 from cqs.units import plural
@@ -108,6 +109,8 @@ class _Results:
         start = perf_counter()
         try:
             result, n_bytes = self.directory.load(self.manifest, task, changes_scores)
+        except OtherTilesError:  # nothing is damaged
+            raise
         except SourceError as error:
             n_removed = len(self.directory.drop_damaged(self.manifest))
             if n_removed == 0:
