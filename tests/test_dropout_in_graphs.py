@@ -9,7 +9,7 @@ import pytest
 
 from cqs.autograd import attention, replace_sdpa
 from cqs.errors import DTypeError, OptionError
-from cqs.masks import SlidingWindow
+from cqs.masks import Random, SlidingWindow
 from cqs.scores import ALiBi, Relative
 
 pytestmark = pytest.mark.lengthy
@@ -44,6 +44,42 @@ def test_one_graph_drops_the_same_weights_as_a_plain_call(name: str, dtype: str)
     shapes = (2, N, 4), (1, N, 4), (1, N, 3), (N, N)
     inputs = [torch.randn(shape, dtype=getattr(torch, dtype), requires_grad=True) for shape in shapes]
     torch.testing.assert_close(with_gradients(compiled(layer), *inputs), with_gradients(layer, *inputs))
+
+
+def traced(layer: Any, *inputs: Any) -> Any:
+    return pytest.importorskip("torch.fx.experimental.proxy_tensor").make_fx(layer)(*inputs)
+
+
+def decomposed(layer: Any, *inputs: Any) -> Any:
+    module = type("Layer", (torch.nn.Module,), {"forward": staticmethod(layer)})()
+    return torch.export.export(module, inputs).run_decompositions().module()
+
+
+@pytest.mark.parametrize("graph_of", [traced, decomposed])
+@pytest.mark.parametrize("offset", [0, -1e9], ids=["fine lse", "coarse lse"])
+def test_a_graph_without_detach_has_the_gradients_of_a_plain_call(graph_of: Any, offset: float) -> None:
+    def layer(x: Any, w: Any) -> Any:  # the first query sees no key, and others only keys that are kept, or dropped
+        mask = SlidingWindow(1, 0, -1)
+        out, lse = attention(x, x, x, mask=mask, bias=w + offset, dropout_p=0.5, seed=1, return_lse=True)
+        return out + (lse.nan_to_num(neginf=0)[..., None] - offset).clamp(-9, 9)
+
+    inputs = [torch.randn(shape, requires_grad=True) for shape in ((2, N, 4), (N, N))]
+    torch.testing.assert_close(with_gradients(graph_of(layer, *inputs), *inputs), with_gradients(layer, *inputs))
+
+
+@pytest.mark.parametrize("of", ["dropout", "a mask"])
+def test_one_graph_serves_seeds_that_are_too_large_for_an_operator(of: str) -> None:
+    def layer(x: Any, seed: int) -> Any:
+        if of == "a mask":
+            return attention(x, x, x, mask=Random(0.5, seed))
+        return attention(x, x, x, dropout_p=0.5, seed=seed)
+
+    x, graph = torch.randn(1, N, 4), compiled(layer)
+    for seed in 2**127 + 1, 2**63:  # a constant at first
+        assert torch.equal(graph(x, seed), layer(x, seed))
+    with torch.compiler.set_stance("fail_on_recompile"):
+        for seed in 2**63 + 1, 2**64 - 1, 2**70:
+            assert torch.equal(graph(x, seed), layer(x, seed))
 
 
 class Weights(torch.nn.Module):

@@ -127,8 +127,14 @@ def _refuse_derivative(ctx: Any, *gradients: Array | None) -> Never:
     raise BackendError.of("q", rule, "a derivative of a gradient", remedy)
 
 
+def _make_constant(ctx: Any, inputs: tuple[Any, ...], output: Array) -> None:
+    """Let a result have no gradient even in graphs from which `make_fx` or `run_decompositions` removed `detach`."""
+    ctx.mark_non_differentiable(output)
+
+
 attention.register_autograd(partial(_gradients, attention_backward), setup_context=_save)
 attention_backward.register_autograd(_refuse_derivative)
+rounding_errors.register_autograd(_refuse_derivative, setup_context=_make_constant)
 attention.register_vmap(partial(entry_by_entry, attention))  # PyTorch would do the same, but warn that it is slow
 
 
@@ -295,7 +301,8 @@ def _is_differentiated(x: Array | None) -> bool:
     return x is not None and bool(torch._C._functorch.is_gradtrackingtensor(x))
 
 
-_LARGE = 1 << 63  # operators take numbers of 64 bits; larger ones, such as seeds, stay in the text
+_LARGE = 1 << 63  # operators take numbers of 64 bits; larger ones, such as seeds, are split into digits
+_BASE = 1 << 62
 _OTHER_QUOTES = str.maketrans("'\"", "\"'")  # Inductor writes the text into C++ without escaping it
 
 
@@ -313,8 +320,10 @@ def _without_numbers(value: Any, whole: list[int], real: list[float], tensors: l
     if isinstance(value, torch.Tensor):
         tensors.append(value)
         return {"tensor": len(tensors) - 1}
-    if isinstance(value, (bool, str, type(None))) or (isinstance(value, int) and not -_LARGE <= value < _LARGE):
+    if isinstance(value, (bool, str, type(None))):
         return value
+    if isinstance(value, int) and not -_LARGE <= value < _LARGE:
+        return {"digits": _without_numbers((value // _BASE, value % _BASE), whole, real, tensors)}
     if isinstance(value, float):
         real.append(guard_scalar(value))  # the compiler makes a constant of it, which its cache would use for others
         return {"real": len(real) - 1}
@@ -333,6 +342,9 @@ def _read(
             return from_operands(entry)
         if "tensor" in entry:
             return read_tensor(in_mask[entry["tensor"]])
+        if "digits" in entry:
+            high, low = entry["digits"]
+            return high * _BASE + low
         numbers: Any = {"whole": whole, "real": real}.get(next(iter(entry), ""))
         return entry if numbers is None else numbers[entry.popitem()[1]]
 
