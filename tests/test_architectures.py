@@ -123,3 +123,24 @@ def distance(found: Any, expected: Any, given: dict[str, Any]) -> float:
     if "attention_mask" in given and expected.shape[:2] == (2, 21):
         found, expected = (x[given["attention_mask"].bool()] for x in (found, expected))
     return float(((found - expected).abs().max() / expected.abs().max()).nan_to_num(math.inf))  # NaN exceeds no bound
+
+
+@pytest.mark.lengthy
+def test_recurrent_layers_carry_on_what_padding_on_the_left_gets_as_with_sdpa() -> None:
+    cqs.huggingface.register()
+    torch.manual_seed(0)
+    model = model_of("recurrent_gemma", SIZES)
+    given = inputs_of(model)
+    given["attention_mask"] = is_text = given["attention_mask"].flip(1).bool()
+    eager, sdpa, found = (output(model, given, name)[is_text] for name in ("eager", "sdpa", "cqs"))
+    torch.testing.assert_close(found, sdpa)
+    assert not torch.allclose(found, eager, atol=1e-3)
+
+
+@pytest.mark.lengthy
+def test_guidance_gives_the_encoder_of_bart_a_mask_that_is_too_long() -> None:
+    cqs.huggingface.register()
+    model = transformers.BartForConditionalGeneration(small(transformers.BartConfig, SIZES)).eval()
+    model.set_attn_implementation("cqs")
+    with pytest.raises(CQSError, match="a column for each of the 1 keys, got 2"):
+        model.generate(torch.tensor([[5, 6, 7]]), max_new_tokens=3, min_new_tokens=3, guidance_scale=2.0)

@@ -194,3 +194,16 @@ torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)(tor
 assert graphs
 """
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_an_exported_model_has_gradients_and_can_be_mapped_but_func_cannot_differentiate_it() -> None:
+    class Loss(torch.nn.Module):
+        def forward(self, x: Any) -> Any:
+            return attention(x, x, x).sum()
+
+    x = numbers(2, 7, 4).requires_grad_()
+    exported = torch.export.export(Loss(), (x,)).module()
+    torch.testing.assert_close(torch.autograd.grad(exported(x), x), torch.autograd.grad(Loss()(x), x))
+    torch.testing.assert_close(vmap(exported)(x[None]), Loss()(x)[None])
+    with pytest.raises(RuntimeError, match="setup_context"):
+        grad(exported)(x)
