@@ -49,7 +49,8 @@ class Partial:
     out : array, `(*B, H, T, E)`
         Softmax-weighted mean of the values of these keys; 0 for a query that saw none.
     lse : array, `(*B, H, T)`
-        Natural logarithm of the sum of the exponentials of the scores; -inf for a query that saw no key.
+        Natural logarithm of the sum of the exponentials of the scores; -inf for a query that saw no key. None in the
+        result of a `Tiler` whose plan does not keep it, which cannot be merged.
     rest : array, `(*B, H, T)`, optional
         Rounding error of `lse`. The exact logarithm is the sum of both, which doubles the number of digits. By default
         0. For CuPy arrays it is None, and they are merged without it.
@@ -92,18 +93,19 @@ class Partial:
 
     def at(self, *index: Any) -> Self:
         """Return a view of some rows, those of `lse[index]`."""
+        lse = None if self.lse is None else self.lse[index]
         rest = None if self.rest is None else self.rest[index]
-        return type(self)(self.out[(*index, _ALL)], self.lse[index], rest)
+        return type(self)(self.out[(*index, _ALL)], lse, rest)
 
     def row_cuts(self, most: int) -> list[slice]:
         """Cut the queries into parts that have at most `most` rows over all heads, or a single query."""
-        *heads, n_queries = self.lse.shape
+        *heads, n_queries, _ = self.out.shape
         return [slice(cut.start, cut.stop) for cut in even_cuts(n_queries, max(most // max(prod(heads), 1), 1))]
 
     def on_host(self) -> Self:
         """Return it as writable NumPy arrays."""
-        arrays = (on_host(x) for x in (self.out, self.lse, self.rest) if x is not None)
-        return type(self)(*(np.require(x, requirements="W") for x in arrays))  # copies where DLPack forbids it
+        arrays = self.out, self.lse, self.rest  # `require` copies those that DLPack makes read-only
+        return type(self)(*(None if x is None else np.require(on_host(x), requirements="W") for x in arrays))
 
 
 @dataclass(frozen=True, eq=False)

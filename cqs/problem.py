@@ -64,7 +64,8 @@ class AttentionProblem:
     """Description of an attention call without its arrays: shapes, dtype, scale and mask.
 
     The letters are explained in `cqs.types`. `q` is `(*batch, H, T, D)`, `k` is `(*batch, G, S, D)`, `v` is
-    `(*batch, G, S, E)`, and the output is `(*batch, H, T, E)`.
+    `(*batch, G, S, E)`, and the output is `(*batch, H, T, E)`. Make it by `of`, which checks the arguments and binds
+    the mask to these sizes. The constructor and `dataclasses.replace` do neither.
     """
 
     batch: tuple[int, ...]

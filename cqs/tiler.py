@@ -283,6 +283,8 @@ class Tiler:
         if not isinstance(partial, Partial):
             remedy = "as in `Partial(out, lse)`"
             raise TileError.of("result.partials", "each be a `Partial`", type(partial).__name__, remedy)
+        if partial.lse is None:
+            raise TileError.of("result.partials", "each have an `lse`", None, "without it, they cannot be merged")
         if isinstance(partial.out, np.ndarray) and not (is_numpy(self._xp) or is_cupy(self._xp)):
             remedy = "give the Tiler a view of it, as in `out.numpy()`, or plan with `kernel='blockwise'`"
             raise BackendError.of("out", "be a NumPy array, as the results are", "one of another library", remedy)

@@ -11,7 +11,7 @@ from cqs.backend.arrays import is_of_jax, namespace_of, plain_arithmetic
 from cqs.backend.blas import single_threaded_blas
 from cqs.backend.dlpack import borrowed
 from cqs.backend.interrupts import restoring_settings
-from cqs.checks import check_listener
+from cqs.checks import check_listener, whole_number
 from cqs.computation import Computation, joined
 from cqs.errors import BackendError, OptionError, ShapeError, TileError
 from cqs.events import Emit, Event, task_events
@@ -186,10 +186,13 @@ class Worker:
 
         Raises
         ------
+        OptionError
+            If `task` is not a task of this problem, or `threads` is not a positive whole number.
         MemoryError
             If the task does not fit in memory even in parts. To join those takes twice the size of its result.
         """
         self._check_task(task)
+        threads = whole_number("threads", threads, 1, "leave it out for one thread")
         listening = task_events(task.index, self.emit, self.records)
         with listening as (emit, events), plain_arithmetic(), single_threaded_blas():  # whatever the caller's settings
             computation = Computation(self.problem, self.attend, self.scores, self.grain, self.source, threads, emit)
@@ -244,6 +247,8 @@ class Worker:
             If parts are missing or doubled, or belong to another task.
         """
         parts = tuple(parts)
+        if others := [type(part).__name__ for part in parts if not isinstance(part, TaskResult)]:
+            raise TileError.of("parts", "each be a `TaskResult`", others[0], "give what `run` returns for each part")
         tiles = [tile for part in parts for tile in part.task.tiles]
         is_ours = all((part.task.index, part.task.heads) == (task.index, task.heads) for part in parts)
         is_ours &= all(part.signature in (None, self._signature) for part in parts)

@@ -238,3 +238,11 @@ def test_unpacking_a_result_says_what_to_read() -> None:
     nothing = Partial.empty(np, (1, 2, 3), np.float32)
     with pytest.raises(TypeError, match=r"read `.out` and `.lse`"):
         _out, _lse = merge(nothing, nothing)
+
+
+def test_a_result_without_its_log_sum_exp_can_be_cut_and_brought_to_the_host() -> None:
+    out = np.arange(24.0).reshape(1, 6, 4)
+    whole = Partial(out, None).on_host()
+    parts = [whole.at(..., rows) for rows in whole.row_cuts(3)]
+    assert [(x.lse, x.rest) for x in parts] == [(None, None)] * 2
+    assert np.array_equal(np.concat([x.out for x in parts], axis=1), out)

@@ -222,6 +222,26 @@ def test_the_tiler_says_what_a_result_is_made_of() -> None:
         tiler.add(replace(result, task=0))
     with pytest.raises(TileError, match="must each be a `Partial`, got tuple"):
         tiler.add(replace(result, partials=[(x.out, x.lse) for x in result.partials]))
+    with pytest.raises(TileError, match="must each have an `lse`, got None"):
+        tiler.add(replace(result, partials=[cqs.Partial(x.out, None) for x in result.partials]))
+
+
+@pytest.mark.parametrize("threads", [None, 0, -1, 2.5])
+def test_a_worker_refuses_what_is_no_number_of_threads(threads: Any) -> None:
+    plan = cqs.plan(X, X, X)
+    with pytest.raises(OptionError, match="`threads` must be a whole number of at least 1"):
+        cqs.Worker.of(plan, cqs.ArraySource(X, X, X)).run(plan.task(0), threads)
+
+
+def test_a_worker_joins_nothing_but_results() -> None:
+    plan = cqs.plan(X, X, X)
+    with pytest.raises(TileError, match="`parts` must each be a `TaskResult`, got Task"):
+        cqs.Worker.of(plan, cqs.ArraySource(X, X, X)).join(plan.task(0), [plan.task(0)])
+
+
+def test_a_scheduler_refuses_what_is_no_setting() -> None:
+    with pytest.raises(OptionError, match="`setting` must be a `Setting`, got dict"):
+        cqs.Scheduler(3, setting={"threads": 2})
 
 
 @pytest.mark.parametrize("kernel", ["blockwise", "reference"])

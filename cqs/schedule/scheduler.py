@@ -152,6 +152,8 @@ class Scheduler:
             raise OptionError.of(
                 "strategy", f"be one of {', '.join(STRATEGIES)}", repr(self.strategy), "leave it out for auto"
             )
+        if not isinstance(self.setting, Setting):
+            raise OptionError.of("setting", "be a `Setting`", type(self.setting).__name__, "leave it out for a default")
 
     def plan(self, problem: AttentionProblem) -> Plan:
         """Return the plan for a problem.
