@@ -106,7 +106,7 @@ def _check_task(plan: Plan, task: Task) -> None:
     if task is planned or task == planned:
         return
     came, due = set(task.tiles), set(planned.tiles)
-    remedy = "; if this is a part that `cqs.divide` made, first merge all parts by `Worker.join`"
+    remedy = "; if this is a part that `cqs.divide` made, first merge all parts by `Worker.join` (not for gradients)"
     remedy = remedy if _area(task) < _area(planned) else ""
     for tile in task.tiles:
         if tile not in due:

@@ -19,11 +19,11 @@ from cqs.feeds import Direct, Feed
 from cqs.kernels import KERNELS, Attend
 from cqs.one_task import for_one_task, refuse_other_tasks
 from cqs.partial import Partial
-from cqs.problem import AttentionProblem, dtype_name
+from cqs.problem import AttentionProblem
 from cqs.schedule import Bundle, Grain, Plan, Task, Tile
 from cqs.scores import ALiBi, Scores
 from cqs.scores.biases import check_bias_shape, numbers_of, with_numbers
-from cqs.sources import ArraySource, Input, InputSource, Source, like_of
+from cqs.sources import ArraySource, InputSource, Source, like_of
 from cqs.sources.excerpts import source_of_task
 
 __all__ = ["TaskResult", "Worker"]
@@ -98,7 +98,7 @@ class Worker:
             rule, remedy = "have methods `queries` and `keys`", "for arrays give `cqs.ArraySource(q, k, v)`"
             raise OptionError.of("source", rule, type(self.source).__name__, remedy)
         if isinstance(self.source, InputSource):
-            self._check_inputs(self.source)
+            self.source.check_fits(self.problem)
         _check_type_of_scores(self.scores)
         if self.scores is not None and self.scores.heads and not self.scores.is_only_cap:
             self._check_scores(self.scores)
@@ -143,14 +143,6 @@ class Worker:
             remedy = "convert them, or plan with `kernel='blockwise'`"
             raise BackendError.of("source", rule, type(like).__name__, remedy)
         return cls(plan.problem, source, kernel.attend, scores, plan.grain, emit)
-
-    def _check_inputs(self, source: InputSource) -> None:
-        for name, shape in self.problem.input_shapes.items():
-            array: Input = getattr(source, name)
-            if tuple(array.shape) != shape or dtype_name(array) != self.problem.dtype:
-                due, got = f"{shape} of {self.problem.dtype}", f"{tuple(array.shape)} of {dtype_name(array)}"
-                remedy = "a plan is for inputs of one shape and type: plan again"
-                raise ShapeError.of(name, f"be {due}, as the problem says", got, remedy)
 
     def _check_scores(self, scores: Scores) -> None:
         heads, n_queries = (*self.problem.batch, self.problem.n_heads), self.problem.n_queries

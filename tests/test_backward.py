@@ -211,7 +211,7 @@ def test_tasks_with_some_of_the_heads_add_up_to_the_same() -> None:
     q, k, v = (np.random.default_rng(i).standard_normal((2, h, 100, 8)) for i, h in enumerate((4, 2, 2)))
     bias, dout = ALiBi.standard(4), dout_for(q, v)
     out, lse = cqs.attention(q, k, v, bias=bias, return_lse=True)
-    plan = replace(cqs.plan(q, k, v, workers=7), grain=Grain(kv_heads=1))
+    plan = replace(cqs.plan(q, k, v, workers=7, bias=bias), grain=Grain(kv_heads=1))
     inputs = ArraySource(q, k, v)
     source = GradientSource(plan.problem, inputs, ArrayInput(out), ArrayInput(dout), ArrayInput(lse[..., None]))
     worker = GradientWorker(

@@ -10,7 +10,9 @@ from cqs.backend.arrays import can_adopt, dtype_of, is_writeable, namespace_of, 
 from cqs.backend.row_passes import by_rows
 from cqs.backward.bias import BiasShape
 from cqs.backward.gradients import BOTH, Gradients, GradientsWithBias, Wanted
+from cqs.backward.into import checked_into
 from cqs.backward.worker import GradientResult
+from cqs.errors import TileError
 from cqs.in_order import InOrder
 from cqs.kernels import KERNELS
 from cqs.problem import AttentionProblem, dtype_name
@@ -19,6 +21,7 @@ from cqs.schedule.layout import cuts_only_keys
 from cqs.schedule.teams import stages
 from cqs.scores import Relative, numbers_of
 from cqs.scores.score_mod_gradients import CapturedSums
+from cqs.sources import ArrayInput
 from cqs.types import Array
 
 __all__ = ["GradientAdder"]
@@ -37,9 +40,10 @@ class GradientAdder:
     like : array
         Array that determines the library and device of the gradients.
     bias : array or Relative, optional
-        The bias, if its gradient is requested.
+        The bias, if its gradient is requested. The worker must then have its `BiasShape`.
     into : Gradients or GradientsWithBias, optional
-        Arrays of the accumulator dtype that become the result. They are overwritten as tasks are added.
+        NumPy arrays of the accumulator dtype that become the result, as for `cqs.attention_backward`. They are
+        overwritten as tasks are added, so they must not be inputs of the workers.
     captured : CapturedSums, optional
         Sums for the tensors that a `score_mod` captures.
     wanted : Wanted
@@ -54,6 +58,8 @@ class GradientAdder:
         self._plan, self._xp = plan, namespace_of(like=like)
         p: AttentionProblem = plan.problem
         self._zeros = partial(zeros, self._xp, dtype=dtype_of(self._xp, p.accumulator_dtype), device=like.device)
+        if into is not None:
+            into = checked_into(into, p, {"q": ArrayInput(self._zeros((0, 0, 0)))}, bias)  # only the library is known
         of_q, *of_keys = p.input_shapes.values()
         self._shapes = of_q, *((*shape[:-1], width) for shape, width in zip(of_keys, wanted.widths(p), strict=True))
         self._is_given = into is not None
@@ -62,7 +68,7 @@ class GradientAdder:
         self._gradients = None if into is None else Gradients(*into[:3])  # or None until they are needed
         self._sums: Gradients | None = None  # of the block of heads that is being added
         self._of_bias = None if bias is None else _BiasAdder(plan, bias, self._zeros, getattr(into, "dbias", None))
-        self._captured = captured
+        self._captured, self._signature = captured, p.signature
         self._results = InOrder[GradientResult](plan)
 
     def add(self, result: GradientResult) -> None:
@@ -71,10 +77,14 @@ class GradientAdder:
         Raises
         ------
         TileError
-            If the task is not part of this plan, or was added before.
+            If this is not a `GradientResult`, or its task is not part of this plan, or was added before. Also if it
+            was computed with another scale or mask, or lacks the plan's changes of scores or the gradient of the bias.
         """
+        if not isinstance(result, GradientResult):
+            remedy = "give what `GradientWorker.run` returns for a task of the plan"
+            raise TileError.of("result", "be a `GradientResult`", type(result).__name__, remedy)
         with plain_arithmetic():
-            self._results.add(result, self._sum)
+            self._results.add(result, self._sum, self._check)
 
     def result(self) -> Gradients | GradientsWithBias:
         """Return the gradients in the dtypes of the inputs and the bias, once all tasks have been added.
@@ -88,6 +98,19 @@ class GradientAdder:
         with plain_arithmetic():  # a gradient may overflow 16 bits
             gradients = self._of_heads(None)
             return gradients if self._of_bias is None else GradientsWithBias(*gradients, self._of_bias.result())
+
+    def _check(self, result: GradientResult) -> None:
+        """Reject a result that was computed in another way than planned."""
+        if result.signature not in (None, self._signature):
+            fault, remedy = f"for {result.signature}, and planned for {self._signature}", "the `problem` of this plan"
+        elif result.changes_scores not in (None, self._plan.setting.changes_scores):
+            fault = f"{'with' if result.changes_scores else 'without'} a change of scores, unlike its plan"
+            remedy = "the `scores` that the plan was made for"
+        elif self._of_bias is not None and result.task.bundles and not result.bias:
+            fault, remedy = "without the gradient of the bias", "`bias=BiasShape.of(bias, problem)`"
+        else:
+            return
+        raise TileError(f"task {result.task.index} was computed {fault}; give `GradientWorker` {remedy}")
 
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
         """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""

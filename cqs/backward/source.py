@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from cqs.backend.arrays import dtype_of, namespace_of, row_dots
 from cqs.backward.kernel import QueryRows
-from cqs.errors import BackendError, DTypeError, ShapeError
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError
 from cqs.kernels import KeyChunk
 from cqs.masks import NoMask
 from cqs.problem import AttentionProblem, dtype_name
@@ -51,7 +51,13 @@ class GradientSource:
     dlse : Input, `(*B, H, T, 1)`, optional
         The gradient of the log-sum-exp, if the loss depends on it.
     rest : Input, `(*B, H, T, 1)`, optional
-        The rounding error of the log-sum-exp, if it matters.
+        The rounding error of the log-sum-exp: the `rest` of `Tiler.result`. Without it, gradients are wrong for rows
+        with a huge log-sum-exp, as under a bias of -1e9. `cqs.attention_backward` recovers it; these steps do not.
+
+    Raises
+    ------
+    OptionError, ShapeError
+        If these are not inputs, or do not have the shapes of the problem.
     """
 
     problem: AttentionProblem
@@ -61,6 +67,17 @@ class GradientSource:
     lse: Input
     dlse: Input | None = None
     rest: Input | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.inputs, InputSource):
+            remedy = "for arrays give `cqs.ArraySource(q, k, v)`"
+            raise OptionError.of("inputs", "be an `InputSource`", type(self.inputs).__name__, remedy)
+        self.inputs.check_fits(self.problem)
+        for name in ("out", "dout"):
+            _check_input(name, getattr(self, name), self.problem.out_shape, name)
+        for name in ("lse", "dlse", "rest"):
+            if name == "lse" or getattr(self, name) is not None:
+                _check_input(name, getattr(self, name), (*self.problem.lse_shape, 1), f"{name}[..., None]")
 
     def rows(self, group: Group, heads: HeadBlock | None = None, dots: Callable[..., Array] = row_dots) -> QueryRows:
         """Return the rows of some queries, and compute their delta, the dot product of output and output gradient.
@@ -100,3 +117,11 @@ class GradientSource:
         dlse, rest = (None if x is None else rows_of_task(x, task) for x in (self.dlse, self.rest))
         problem = replace(self.problem, mask=NoMask())  # which is not read here, and may be large
         return GradientSource(problem, source_of_task(self.inputs, task), out, dout, lse, dlse, rest)
+
+
+def _check_input(name: str, x: Input, shape: tuple[int, ...], array: str) -> None:
+    remedy = f"give `cqs.sources.ArrayInput({array})`, for the queries of this problem"
+    if not hasattr(x, "read"):
+        raise OptionError.of(name, "be an `Input`", type(x).__name__, remedy)
+    if tuple(x.shape) != shape:
+        raise ShapeError.of(name, f"have the shape {shape}", tuple(x.shape), remedy)

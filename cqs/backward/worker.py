@@ -1,7 +1,7 @@
 """The worker of the backward pass: it computes the contribution of a task's pairs to the gradients."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Self
 
@@ -15,6 +15,7 @@ from cqs.backward.numba import differentiate_compiled
 from cqs.backward.per_head import differentiate_per_head
 from cqs.backward.source import GradientSource
 from cqs.backward.task_sums import TaskSums
+from cqs.errors import OptionError
 from cqs.events import Emit, Event, task_events
 from cqs.feeds import Feed
 from cqs.kernel_events import kernel_events
@@ -50,6 +51,8 @@ class GradientResult:
         the whole table, `(*B, H, 1, T + S - 1)` or `(*h, 1, T + S - 1)`.
     captured : list or None
         Contribution to the gradients of tensors that a `score_mod` captures; see `CapturedSums.take`.
+    changes_scores, signature : optional
+        As in `cqs.TaskResult`. They must match the plan, if they are given.
     """
 
     task: Task
@@ -58,6 +61,8 @@ class GradientResult:
     events: tuple[Event, ...] = ()
     bias: tuple[Array, ...] = ()
     captured: Terms | None = None
+    changes_scores: bool | None = None
+    signature: str | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -98,6 +103,16 @@ class GradientWorker:
     bias: BiasShape | None = None
     wanted: Wanted = BOTH
     only: Task | None = None
+    _signature: str = field(init=False, repr=False)  # long masks take too long to describe for each task
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.problem, AttentionProblem):
+            raise OptionError.of("problem", "be an `AttentionProblem`", type(self.problem).__name__, "as a plan has")
+        if not isinstance(self.source, GradientSource):
+            remedy = "beside q, k and v, gradients need `out`, `dout` and `lse`"
+            raise OptionError.of("source", "be a `GradientSource`", type(self.source).__name__, remedy)
+        self.source.inputs.check_fits(self.problem)
+        object.__setattr__(self, "_signature", self.problem.signature)
 
     def run(self, task: Task, threads: int = 1, feed: Feed | None = None) -> GradientResult:
         """Compute the contribution of the tiles that the task owns.
@@ -125,8 +140,9 @@ class GradientWorker:
                 self._add(task, bundle, [keys[group] for group in bundle.keys], scores, sums, threads, emit)
         captured = None if scores is None or scores.captured is None else scores.captured.take()
         return GradientResult(
-            task, tuple(sums.queries), tuple(sums.keys.values()), tuple(events), tuple(sums.bias), captured
-        )
+            task, tuple(sums.queries), tuple(sums.keys.values()), tuple(events), tuple(sums.bias), captured,
+            changes_scores=scores is not None, signature=self._signature,
+        )  # fmt: skip
 
     def for_task(self, task: Task) -> Self:
         """Return a worker that has only the inputs of one task; see `cqs.Worker.for_task`."""

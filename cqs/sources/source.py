@@ -9,9 +9,9 @@ import numpy as np
 
 from cqs.backend.arrays import namespace_of
 from cqs.backend.views import can_compute
-from cqs.errors import BackendError, DTypeError, OptionError, SourceError
+from cqs.errors import BackendError, DTypeError, OptionError, ShapeError, SourceError
 from cqs.kernels import KeyChunk
-from cqs.problem import DTYPES, dtype_name
+from cqs.problem import DTYPES, AttentionProblem, dtype_name
 from cqs.schedule import Group, HeadBlock
 from cqs.sources.arrays import ArrayInput
 from cqs.sources.npy import NpyInput
@@ -163,6 +163,15 @@ class InputSource:
         """Shape of the chunks of the keys, or of the values if these are larger; see `Setting`."""
         chunks = filter(None, (planned_chunk(x, self.q.shape[-3]) for x in (self.k, self.v)))
         return max(chunks, key=prod, default=())
+
+    def check_fits(self, problem: AttentionProblem) -> None:
+        """Raise a `ShapeError` unless the inputs have the shapes and the dtype of a problem."""
+        for name, shape in problem.input_shapes.items():
+            array: Input = getattr(self, name)
+            if tuple(array.shape) != shape or dtype_name(array) != problem.dtype:
+                due, got = f"{shape} of {problem.dtype}", f"{tuple(array.shape)} of {dtype_name(array)}"
+                remedy = "a plan is for inputs of one shape and type: plan again"
+                raise ShapeError.of(name, f"be {due}, as the problem says", got, remedy)
 
     def close(self) -> None:
         """Close the files that were opened for it. Inputs that were given to it stay open."""
