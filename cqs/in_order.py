@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
+from cqs.caching import lazy_property
 from cqs.errors import TileError
 from cqs.locks import new_lock
 from cqs.schedule import Plan, Task
@@ -68,6 +69,25 @@ class InOrder[R: _Result]:
                 except BaseException as error:
                     self._refuse(f"merging task {ready.task.index} failed ({error!r}), so the output is incomplete")
                     raise
+
+    def check_as_planned(self, task: Task, signature: str | None, changes_scores: bool | None, worker: str) -> None:
+        """Raise a `TileError` if a task was computed for another problem, or other scores. None means unknown.
+
+        `worker` names the class that computed it.
+        """
+        if signature not in (None, self._signature):
+            fault, remedy = f"for {signature}, and planned for {self._signature}", "the `problem` of this plan"
+        elif changes_scores not in (None, self._plan.setting.changes_scores):
+            computed, planned = ("with", "without") if changes_scores else ("without", "with")
+            fault = f"{computed} a change of scores, and planned {planned}"
+            remedy = "the `scores` that the plan was made for"
+        else:
+            return
+        raise TileError(f"task {task.index} was computed {fault}; give `{worker}` {remedy}")
+
+    @lazy_property
+    def _signature(self) -> str:
+        return self._plan.problem.signature
 
     def close(self) -> None:
         """Accept no more results. A result that is being merged by another thread is finished first."""

@@ -87,7 +87,7 @@ class Tiler:
         if sink_logits is not None:
             sink_logits = _checked_sink_logits(sink_logits, (*problem.lse_shape[:-1], 1), like)
         dtype = dtype_of(xp, problem.accumulator_dtype)
-        self._plan, self._signature = plan, problem.signature
+        self._plan = plan
         self._xp = xp
         self._dtype = dtype
         wide = problem.accumulator_dtype
@@ -258,13 +258,7 @@ class Tiler:
     def _check(self, result: TaskResult) -> None:
         """Reject results that were computed in another way than planned, or have the wrong shapes or dtypes."""
         task = result.task
-        if result.signature not in (None, self._signature):
-            fault = f"task {task.index} was computed for {result.signature}, and planned for {self._signature}"
-            raise TileError(f"{fault}; run it by `Worker.of` this plan")
-        if result.changes_scores is not self._plan.setting.changes_scores:
-            computed, planned = ("with", "without") if result.changes_scores else ("without", "with")
-            fault = f"task {task.index} was computed {computed} a change of scores, and planned {planned}"
-            raise TileError(f"{fault}; give `Worker` the `scores` that the plan was made for")
+        self._results.check_as_planned(task, result.signature, result.changes_scores, "Worker")
         strips, leading, partials = task.strips, self._leading(task.heads), result.partials
         if isinstance(partials, RowRuns) and len(task.bundles) == 1 and partials.runs == task.bundles[0].rows:
             rows = *leading, partials.runs[-1].stop

@@ -68,7 +68,7 @@ class GradientAdder:
         self._gradients = None if into is None else Gradients(*into[:3])  # or None until they are needed
         self._sums: Gradients | None = None  # of the block of heads that is being added
         self._of_bias = None if bias is None else _BiasAdder(plan, bias, self._zeros, getattr(into, "dbias", None))
-        self._captured, self._signature = captured, p.signature
+        self._captured = captured
         self._results = InOrder[GradientResult](plan)
 
     def add(self, result: GradientResult) -> None:
@@ -101,16 +101,10 @@ class GradientAdder:
 
     def _check(self, result: GradientResult) -> None:
         """Reject a result that was computed in another way than planned."""
-        if result.signature not in (None, self._signature):
-            fault, remedy = f"for {result.signature}, and planned for {self._signature}", "the `problem` of this plan"
-        elif result.changes_scores not in (None, self._plan.setting.changes_scores):
-            fault = f"{'with' if result.changes_scores else 'without'} a change of scores, unlike its plan"
-            remedy = "the `scores` that the plan was made for"
-        elif self._of_bias is not None and result.task.bundles and not result.bias:
-            fault, remedy = "without the gradient of the bias", "`bias=BiasShape.of(bias, problem)`"
-        else:
-            return
-        raise TileError(f"task {result.task.index} was computed {fault}; give `GradientWorker` {remedy}")
+        self._results.check_as_planned(result.task, result.signature, result.changes_scores, "GradientWorker")
+        if self._of_bias is not None and result.task.bundles and not result.bias:
+            fault = f"task {result.task.index} was computed without the gradient of the bias"
+            raise TileError(f"{fault}; give `GradientWorker` the option `bias=BiasShape.of(bias, problem)`")
 
     def _of_heads(self, heads: HeadBlock | None) -> Gradients:
         """Return views of the gradients of some heads, or those of all. They are allocated when first needed."""
