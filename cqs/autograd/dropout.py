@@ -47,6 +47,7 @@ def by_two_calls(
     out, of_kept, rest_of_kept = attend_to(Dropout(probability, True), x._replace(sink_logits=None))
     _, of_dropped, rest_of_dropped = attend_to(Dropout(probability, False), x._replace(v=ones))
     least = torch.finfo(of_dropped.dtype).min  # in place of -inf, since both may be that
+    # derivatives by `top` cancel, so they stay right in graphs that lose the `detach`
     top = torch.maximum(of_kept, of_dropped).detach().clamp(min=least)
     of_kept = (of_kept - top) + rest_of_kept
     of_dropped = (of_dropped - top) + rest_of_dropped
